@@ -1,12 +1,14 @@
 """Exceptions raised by the library, and exceptions that let a handler control its run.
 
 Library errors derive from `ActorJobsError`. A handler raises a `FlowControl` exception
-(`Snooze`, `RetryLater`, `Fail`, or `Cancel`) to choose what happens to its run. All of
-these exceptions can be pickled, and the library's messages never contain secrets.
+(`Snooze`, `RetryLater`, `Fail`, `Cancel`, or `ContinueAsNew`) to choose what happens to
+its run. All of these exceptions can be pickled, and the library's messages never contain
+secrets.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +20,7 @@ __all__ = [
     "BrokerUnavailable",
     "Cancel",
     "ContextMissing",
+    "ContinueAsNew",
     "DuplicateJob",
     "DuplicateRun",
     "EncryptionKeyMissing",
@@ -28,6 +31,7 @@ __all__ = [
     "InvalidOption",
     "LeaseLost",
     "NoRuntime",
+    "NotDurable",
     "PayloadInvalid",
     "PolicyDenied",
     "ProcessDied",
@@ -36,6 +40,7 @@ __all__ = [
     "ResultInvalid",
     "ResultTimeout",
     "RetryLater",
+    "RunCanceled",
     "RunFailed",
     "RunNotFound",
     "RunStateConflict",
@@ -220,11 +225,48 @@ class ResultTimeout(ActorJobsError, TimeoutError):
 
 
 class StepFailed(ActorJobsError):
-    """A durable step failed in an earlier attempt, and the handler caught the error.
+    """A durable step failed and will not be retried.
 
-    When the handler is resumed, the step raises its recorded error again. This
-    exception is raised instead if the original exception cannot be reconstructed.
+    The error is built from the journal, so every attempt of the run sees the same
+    values. The original exception is not available. If the handler needs its details,
+    catch it inside the step and return them as a value.
+
+    Attributes:
+        step: The name of the step.
+        message: The message of the last try's exception, with secrets redacted.
+        failures: The number of tries that failed.
+        types: The dotted paths of that exception's class and its base classes.
+
+    Example:
+        ```python
+        try:
+            await ctx.step("charge", charge, order)
+        except aj.StepFailed as error:
+            if not error.matches(CardDeclined):
+                raise
+            await ctx.step("ask for another card", ask_for_card, order)
+        ```
     """
+
+    def __init__(self, step: str, *, message: str, failures: int, types: Sequence[str]) -> None:
+        tries = "1 try" if failures == 1 else f"{failures} tries"
+        cause = types[0].rpartition(".")[2] if types else "Exception"
+        super().__init__(f"Step {step!r} failed after {tries}: {cause}" + (f": {message}" if message else "."))
+        self.step = step
+        self.message = message
+        self.failures = failures
+        self.types = tuple(types)
+
+    def matches(self, *kinds: type[BaseException]) -> bool:
+        """Check the class of the exception that the step raised, like `isinstance`.
+
+        Args:
+            *kinds: Exception classes. They are compared by module and name.
+
+        Returns:
+            `True` if the exception was an instance of any of them.
+        """
+        return any(f"{kind.__module__}.{kind.__qualname__}" in self.types for kind in kinds)
 
 
 class RunFailed(ActorJobsError):
@@ -362,6 +404,64 @@ class Cancel(FlowControl):
         """
         super().__init__(reason)
         self.reason = reason
+
+
+class ContinueAsNew(FlowControl):
+    """A request from a durable handler to start over with an empty journal.
+
+    The run keeps its ID, its dispatch options, and the messages that it has not
+    received. Use it for runs that would otherwise record more than a few thousand
+    operations.
+
+    Attributes:
+        arguments: The positional arguments for the next generation.
+        keywords: The keyword arguments for the next generation.
+
+    Example:
+        ```python
+        await ctx.step("charge", charge, customer_id)
+        await ctx.sleep("billing period", timedelta(days=30))
+        raise aj.ContinueAsNew(customer_id, month=month + 1)
+        ```
+    """
+
+    def __init__(self, /, *args: Any, **kwargs: Any) -> None:
+        """Create a request to start over.
+
+        Args:
+            *args: The payload, or the handler's positional arguments without `ctx`.
+            **kwargs: The handler's keyword arguments.
+        """
+        super().__init__("The handler asked to continue as new. Only a worker running a durable job can do that.")
+        self.arguments = args
+        self.keywords = kwargs
+
+
+class RunCanceled(_Picklable):
+    """The outcome of the durable operation at which a run's cancellation arrived.
+
+    Each branch of the handler receives it once. Later operations work normally, so
+    `except` and `finally` blocks can run compensating steps. If it propagates out of the
+    handler, the run is canceled. It derives from `BaseException`, so `except Exception`
+    does not catch it.
+
+    Attributes:
+        reason: A sentence that says why the run is being canceled.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class NotDurable(_Picklable):
+    """A durable handler broke a rule, so resuming it could lose or repeat work.
+
+    The message shows what to write instead. Catching the error has no effect: no
+    further operation starts, and the run is dead-lettered. After you deploy the fix,
+    `runs.retry` resumes the run. It derives from `BaseException`, so `except Exception`
+    does not catch it.
+    """
 
 
 class AttemptCanceled(_Picklable):

@@ -6,13 +6,15 @@ from actorjobs._jobs.declare.schedule import DjangoTask
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Callbacks
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, ChainLink, Dispatchable, JobClass
+from actorjobs._jobs.durable.context import BranchGroup, StepOptions, WaitSource
+from actorjobs._jobs.durable.waits import Received
 from actorjobs._jobs.middleware import DispatchMiddleware, Middleware, Observer
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import By, Limit
 from actorjobs._jobs.options.spec import EnvelopeOptions, FailedKey, HasId, OnLeaseLoss, Upcast
 from actorjobs._jobs.options.unique import OnConflict, While
 from actorjobs._jobs.policy import Action
-from actorjobs._jobs.steps.runner import StepName
+from actorjobs._model.journal import MessageState, RunKey, StepKind, StepState
 from actorjobs._model.principal import Via
 from actorjobs._model.retry import Backoff, ErrorTypes
 from actorjobs._model.run import After, Frame
@@ -29,6 +31,7 @@ __all__ = [
     "ArgsDispatchable",
     "ArgsJob",
     "Backoff",
+    "BranchGroup",
     "By",
     "Callbacks",
     "ChainLink",
@@ -47,6 +50,7 @@ __all__ = [
     "JobDecorator",
     "JobLogger",
     "Limit",
+    "MessageState",
     "Middleware",
     "Misfire",
     "Observer",
@@ -54,11 +58,16 @@ __all__ = [
     "OnLeaseLoss",
     "Overlap",
     "PayloadJob",
+    "Received",
     "Relation",
-    "StepName",
+    "RunKey",
+    "StepKind",
+    "StepOptions",
+    "StepState",
     "Timer",
     "Transaction",
     "Upcast",
     "Via",
+    "WaitSource",
     "While",
 ]

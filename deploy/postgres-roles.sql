@@ -3,8 +3,8 @@
 --
 --   jobs_owner    owns the tables; use it only for `actorjobs db upgrade` and `actorjobs audit purge`
 --   jobs_worker   workers and CLI operators: can read and write all tables, but only append to the audit log
---   jobs_client   web processes: can dispatch, read, cancel, retry, replay and delete runs, and manage schedules;
---                 cannot register as a worker, pause queues or change limits
+--   jobs_client   web processes: can dispatch, read, cancel, retry, replay and delete runs, send messages, and
+--                 manage schedules; cannot register as a worker, pause queues or change limits
 --   jobs_reader   dashboards: can read, and sign users in
 --
 -- The audit log, actorjobs_audit_log, is append-only for every role except jobs_owner.
@@ -47,7 +47,7 @@ BEGIN
   END LOOP;
   IF to_regclass('public.actorjobs_runs') IS NOT NULL THEN
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_runs, public.actorjobs_steps, public.actorjobs_dependencies TO jobs_client;
-    GRANT INSERT, UPDATE, DELETE ON public.actorjobs_batches TO jobs_client;
+    GRANT INSERT, UPDATE, DELETE ON public.actorjobs_batches, public.actorjobs_messages, public.actorjobs_waits TO jobs_client;
     GRANT INSERT, DELETE ON public.actorjobs_events TO jobs_client;
     GRANT DELETE ON public.actorjobs_attempts TO jobs_client;
     GRANT INSERT ON public.actorjobs_queues TO jobs_client;

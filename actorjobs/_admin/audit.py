@@ -221,34 +221,34 @@ class Audit:
         if not _is_routine(action):
             await self.record_done(action, f"run {run.id} of {run.job}{suffix}", runs=1, tenant=run.tenant, **details)
 
-    async def record_message(self, run_id: str, name: str, tx: Transaction | None) -> None:
+    async def record_message(self, recipient: str, name: str, tx: Transaction | None) -> None:
         """Record a message to a run, if a principal was set with `acting_as`.
 
         Args:
-            run_id: The ID of the receiving run.
+            recipient: The receiving run, such as "run ID" or "a future run of JOB".
             name: The name of the message.
             tx: The transaction to write the entry in, or `None` for a separate one.
         """
         if _is_routine("send"):
             return
         if tx is None:
-            await self.record_done("send", _message_target(run_id, name), runs=1)
+            await self.record_done("send", _message_target(recipient, name), runs=1)
         else:
             await self._entries.add_in(
-                new_audit_entry(_principal_name(None), "send", _message_target(run_id, name), runs=1), tx
+                new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1), tx
             )
 
-    def record_message_sync(self, run_id: str, name: str, tx: Transaction) -> None:
+    def record_message_sync(self, recipient: str, name: str, tx: Transaction) -> None:
         """Record a message like `record_message`, but in the calling thread.
 
         Args:
-            run_id: The ID of the receiving run.
+            recipient: The receiving run, such as "run ID" or "a future run of JOB".
             name: The name of the message.
             tx: The synchronous transaction to write the entry in.
         """
         if not _is_routine("send"):
             self._entries.add_sync(
-                new_audit_entry(_principal_name(None), "send", _message_target(run_id, name), runs=1), tx
+                new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1), tx
             )
 
 
@@ -288,5 +288,5 @@ def _is_routine(action: str) -> bool:
     return current_principal() is None and (action == "send" or (action == "cancel" and running_context() is not None))
 
 
-def _message_target(run_id: str, name: str) -> str:
-    return f"message {name} to run {run_id}"
+def _message_target(recipient: str, name: str) -> str:
+    return f"message {name} to {recipient}"

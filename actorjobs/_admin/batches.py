@@ -19,7 +19,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, JobContext, Unique, build_request, check_text, unique_digest
 from actorjobs._jobs.context import ContextInternals, current_context, running_context
 from actorjobs._jobs.dispatch.batch import PAGE_SIZE, BatchDispatcher, Callback, Callbacks, resolve_batch_tenants
-from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_step, current_tenant
+from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, effect_scope, require_step
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
@@ -97,6 +97,7 @@ class Batches:
             InvalidOption: An argument or a callback is invalid.
             RunStateConflict: `outer` has already finished.
         """
+        require_step("Creating a batch")
         check_text(name, "the batch name", max_length=128)
         declared = {"then": then, "catch": catch, "finally": finally_}
         callbacks = {
@@ -110,37 +111,22 @@ class Batches:
         tenants = resolve_batch_tenants(tenant)
         handler = running_context() if key is None else None
         signature = ""
-        has_steps = False
         if handler is not None:
             calls = sorted(
                 (kind, envelope.job, fingerprint(envelope)) for kind, group in callbacks.items() for envelope in group
             )
-            rounds, has_steps = await self._load_rounds(handler)
+            rounds = await self._load_rounds(handler)
             outer_id = None if outer is None else outer.first_id
-            signature = encode([name, tenant, calls, outer_id, len(rounds), current_step.get()])
+            signature = encode([name, tenant, calls, outer_id, len(rounds)])
 
         async def enter() -> tuple[str, bool]:
             """Return the next batch's ID, and whether the batch is resumed."""
             new_batch_id = new_id()
-
-            async def open_or_resume(existing_id: str | None, key: str | None) -> str:
-                nonlocal new_batch_id
-                if existing_id is None:
-                    return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
-                # The handler's dispatches to this batch are recorded too, so they need
-                # not be matched against the runs of earlier attempts.
-                new_batch_id = existing_id
-                await self._store.batches.resume_filling(existing_id)
-                return existing_id
-
-            batch_id = await (
-                open_or_resume(None, key)
-                if handler is None
-                else ContextInternals(handler).make_batch(signature, open_or_resume)
-            )
+            batch_key = key if handler is None else ContextInternals(handler).next_batch_key(signature)
+            batch_id = await self._open(new_batch_id, name, outer, tenant=tenant, key=batch_key)
             if callbacks:
                 await self._store_callbacks(batch_id, callbacks, tenants)
-            return batch_id, handler is not None and batch_id != new_batch_id and not has_steps
+            return batch_id, handler is not None and batch_id != new_batch_id
 
         batch_id, is_resumed = await enter()
         batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
@@ -162,27 +148,22 @@ class Batches:
                 raise
         return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
 
-    async def _load_rounds(self, handler: JobContext[Any]) -> tuple[Sequence[datetime], bool]:
-        """Return the end times of the handler's rounds, and whether it has steps.
+    async def _load_rounds(self, handler: JobContext[Any]) -> Sequence[datetime]:
+        """Return the end times of the handler's rounds.
 
         A round is a series of attempts that ends when the handler snoozes. The next
         attempt starts a new round, unless the handler was still filling a batch. A
-        handler with steps has no rounds, because it resumes where it stopped and each
-        dispatch is a step.
+        durable handler has no rounds, because each batch belongs to one step.
         """
-        if handler.attempt == 1 or (await self._store.steps.list_for_runs([handler.run_id]))[0]:
-            return (), handler.attempt > 1
+        if handler.attempt == 1 or effect_scope.get() is not None:
+            return ()
         attempts = await self._store.runs.attempts(handler.run_id)
         last_ended_at = next((attempt.ended_at for attempt in reversed(attempts) if attempt.ended_at), None)
         created_at = last_ended_at and await self._store.batches.find_interrupted_at(handler.run_id, last_ended_at)
         # The attempt that created the interrupted batch did not complete its round.
         if created_at:
             attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
-        return [
-            attempt.ended_at
-            for attempt in attempts
-            if attempt.outcome in (Outcome.SNOOZED, Outcome.SUSPENDED) and attempt.ended_at
-        ], False
+        return [attempt.ended_at for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.ended_at]
 
     def skip_to(self, batch: Batch) -> AcceptMany:
         """Build a dispatch function that skips runs dispatched by earlier attempts.
@@ -199,11 +180,7 @@ class Batches:
         async def accept_remaining(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
             handler = current_context()
             if not prior:
-                rounds, has_steps = await self._load_rounds(handler)
-                if has_steps:
-                    batch.is_resumed = False
-                    return await self._dispatcher.accept_many(envelopes)
-                since = max(rounds, default=None)
+                since = max(await self._load_rounds(handler), default=None)
                 prior.append(_PriorDispatches(self._store, batch, self._dispatcher, parent=handler.run_id, since=since))
             return await prior[0].accept_remaining(envelopes)
 
@@ -535,7 +512,11 @@ class _PriorDispatches:
         while await self._load_through(index):
             if _matches_envelope(self._unmatched[index], envelope):
                 run = self._unmatched.pop(index)
-                if envelope.idempotency_key is None or run.state not in REOPENABLE:
+                if (
+                    envelope.idempotency_key is None
+                    or envelope.on_failed_key == "return"
+                    or run.state not in REOPENABLE
+                ):
                     if key is not None:
                         self._key_holders[key] = run
                     return run.id

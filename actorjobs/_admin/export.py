@@ -41,7 +41,16 @@ async def export_runs(services: Services, audit: Audit, where: RunFilter) -> Asy
 
 
 async def load_run_details(store: Store, run: Run) -> dict[str, Any]:
-    attempts, history, [steps] = await asyncio.gather(
-        store.runs.attempts(run.id), store.runs.history(run.id), store.steps.list_for_runs([run.id])
+    attempts, history, [steps], messages = await asyncio.gather(
+        store.runs.attempts(run.id),
+        store.runs.history(run.id),
+        store.journal.list_for_runs([run.id]),
+        store.inbox.list_for_run(run.id),
     )
-    return {"run": run, "attempts": list(attempts), "steps": list(steps.values()), "history": list(history)}
+    return {
+        "run": run,
+        "attempts": list(attempts),
+        "steps": list(steps),
+        "messages": list(messages),
+        "history": list(history),
+    }

@@ -46,6 +46,8 @@ class Criteria(TypedDict, total=False):
             idempotency key, a tag or the last error. A term such as `order_id:1042`
             also matches a payload field at any depth.
         replayed: `True` for runs that have been replayed, `False` for all other runs.
+        has_journal: `True` for durable runs that have recorded a step, sleep, or wait,
+            `False` for all other runs.
         error: The ID of an error group, or a sequence of IDs.
         worker: The ID of the worker that claimed the run.
         idempotency_key: The exact idempotency key.
@@ -68,6 +70,7 @@ class Criteria(TypedDict, total=False):
     batch: str | None
     search: str | None
     replayed: bool | None
+    has_journal: bool | None
     error: str | Sequence[str] | None
     worker: str | None
     idempotency_key: str | None
@@ -78,6 +81,7 @@ def run_filter(
     *,
     state: States = None,
     replayed: bool | None = None,
+    has_journal: bool | None = None,
     payload: Mapping[str, str] | None = None,
     **criteria: Any,
 ) -> RunFilter:
@@ -90,11 +94,20 @@ def run_filter(
     if criteria.get("job") == "*":
         raise InvalidOption("job='*' would match every run. Use a prefix such as 'mail*', or omit job.")
     parse_search_terms(criteria.get("search"))
-    if not (replayed is None or isinstance(replayed, bool)):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise InvalidOption(f"replayed must be True, False or None, got {type(replayed).__name__}.")
+    for name, flag in (("replayed", replayed), ("has_journal", has_journal)):
+        if not isinstance(flag, bool | None):
+            raise InvalidOption(f"{name} must be True, False or None, got {type(flag).__name__}.")
     for text in (*(payload or {}), *(payload or {}).values()):
         check_strings(payload=text)
-    return RunFilter(state=_parse_states(state), replayed=replayed, payload=payload, **lists, **times, **criteria)
+    return RunFilter(
+        state=_parse_states(state),
+        replayed=replayed,
+        has_journal=has_journal,
+        payload=payload,
+        **lists,
+        **times,
+        **criteria,
+    )
 
 
 _LIST_CRITERIA = ("jobs", "queues", "tenants", "error")

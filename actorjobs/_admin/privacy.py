@@ -152,9 +152,13 @@ class Privacy:
     ) -> PersonalData:
         """Erase a data subject's data, or preview the erasure.
 
-        This deletes the subject's runs and schedules, and removes the subject from all
-        other records. Running runs are canceled first. The audit log records `by`,
-        `reason` and the number of runs found, but not the subject's values.
+        This deletes the subject's runs, messages and schedules, and removes the subject
+        from all other records. Running runs are canceled first. The audit log records
+        `by`, `reason` and the number of runs found, but not the subject's values.
+
+        A durable run that is waiting for an erased run gets `RunFailed`. If it has
+        already received that run's result, it is dead-lettered when it next resumes,
+        because its journal holds only a reference to the result.
 
         Args:
             *where: One or more conditions that identify the data subject.
@@ -195,7 +199,7 @@ class Privacy:
                 await asyncio.gather(*(self._results.wait_until_finished(run_id, wait) for run_id in running))
             )
             wait = max(wait - (time.monotonic() - started), 0.0)
-            if not running and not any(map(_can_dispatch, search.locations.values())):
+            if not running and not any(map(_can_spread, search.locations.values())):
                 break
             if not (all_finished and rounds_left):
                 if running:
@@ -248,8 +252,8 @@ class Privacy:
         Returns:
             The IDs of the canceled runs.
         """
-        # Erase schedules and batches first, because they dispatch runs.
-        for page in _paginate(_select(search, "schedule", "batch")):
+        # Erase these records first, because they pass their data on to runs.
+        for page in _paginate(_select(search, "schedule", "batch", "message")):
             await self._store.privacy.erase(search, page)
         # A run may be discoverable only through its source run, so delete the source
         # last and keep it for as long as the derived run exists.
@@ -278,10 +282,10 @@ class Privacy:
         return await self._cancel([run.id for run in runs if not deleted[run.id]])
 
     async def _cancel(self, run_ids: Sequence[str]) -> Sequence[str]:
-        for run in await self._store.runs.cancel_many(run_ids, CANCEL_REASON, None) if run_ids else ():
+        for run in await self._store.runs.cancel_many(run_ids, CANCEL_REASON, None, force=True) if run_ids else ():
             if run is not None:
                 event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
-                self._events.run_changed(event, run, reason=CANCEL_REASON)
+                self._events.run_changed(event, run, reason=CANCEL_REASON, force=True)
         return run_ids
 
     async def _fetch_runs(self, locations: Sequence[DataLocation]) -> list[Run]:
@@ -307,9 +311,10 @@ def _parse_subject(where: Sequence[str], reason: str | None, by: str) -> DataSub
     return subject
 
 
-def _can_dispatch(location: DataLocation) -> bool:
-    """Return whether the record may have dispatched runs since it was found."""
-    return location.kind in ("schedule", "batch") or (location.kind == "run" and location.state not in TERMINAL)
+def _can_spread(location: DataLocation) -> bool:
+    """Return whether the record may have passed its data to runs since it was found."""
+    is_active_run = location.kind == "run" and location.state not in TERMINAL
+    return is_active_run or location.kind in ("schedule", "batch", "message")
 
 
 def _select(search: Search, *kinds: Kind) -> list[DataLocation]:

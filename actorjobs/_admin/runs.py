@@ -33,19 +33,17 @@ from actorjobs._admin.filters import (
     run_filter,
     to_utc,
 )
+from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing
 from actorjobs._admin.tail import Change, Reported, Tail, new_entries
-from actorjobs._codec import LIMITS, TypeCodec, clip
+from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.attempt import slot_loan
-from actorjobs._engine.events import Events
 from actorjobs._engine.group_commit import GroupCommit
 from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
 from actorjobs._jobs.dispatch.request import run_failed_error
-from actorjobs._jobs.options.spec import check_text
+from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.policy import Action
-from actorjobs._jobs.steps.names import MAX_NAME_LENGTH, check_step_name, step_error_note
-from actorjobs._jobs.steps.values import encode_message
-from actorjobs._model.claims import NextAttempt
+from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     Accepted,
@@ -55,7 +53,6 @@ from actorjobs._model.run import (
     Run,
     RunFilter,
     RunState,
-    StepRecord,
     describe_state,
     is_run_id,
     new_traceparent,
@@ -66,10 +63,10 @@ from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.search.pagination import cursor_after
-from actorjobs._store.workflows.steps import Message
+from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
+from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
-from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.results import Results
 from actorjobs.errors import (
@@ -128,7 +125,7 @@ class Runs:
         audit: Audit,
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
-        send: Callable[[Message], Awaitable[NextAttempt | None]],
+        send: Callable[[Message], Awaitable[Delivery]],
         results: Results,
         resolver: DependencyResolver,
     ) -> None:
@@ -141,13 +138,12 @@ class Runs:
         self._accept = accept
         self._audit = audit
         self._bulk = Bulk(services, audit)
-        self._loop = portal_loop()
         self._active_explanations = 0
         self._held_batches: set[str] = set()
         """The IDs of the batches whose runs are being retried or replayed."""
         self._reads = GroupCommit[str, Run]("reads of runs", partial(services.store.runs.get_each, for_all=True))
         """Merges concurrent reads, so that waiters cannot exhaust the connections."""
-        self._send = send
+        self._sender = MessageSender(services, audit, send=send, get_run=self._reads.put)
         self._results = results
         self._resolver = resolver
 
@@ -362,17 +358,31 @@ class Runs:
         await self._check_allowed("read", run_id)
         return await self._store.runs.history(run_id)
 
-    async def cancel(self, run_id: str, *, reason: str | None = None, by: str | None = None) -> Run:
+    async def cancel(
+        self,
+        run_id: str,
+        *,
+        reason: str | None = None,
+        by: str | None = None,
+        children: bool = False,
+        force: bool = False,
+    ) -> Run:
         """Cancel a run.
 
         A waiting run is canceled immediately. For a running run, this requests
-        cancellation and returns without waiting. A finished run is left unchanged.
+        cancellation and returns without waiting. A durable run that has started is
+        resumed and receives `RunCanceled`, so that it can compensate. A finished run is
+        left unchanged.
 
         Args:
             run_id: The ID of the run.
             reason: An explanation to record with the change.
             by: The name to record as the principal. In the audit log, a name set with
                 `acting_as` takes precedence.
+            children: Whether to also cancel the runs that it has dispatched so far, at
+                any depth. Runs that it dispatches while compensating are not canceled.
+            force: Whether to stop a durable run without letting it compensate, even in
+                the middle of a step.
 
         Returns:
             The run after the change.
@@ -380,16 +390,36 @@ class Runs:
         Raises:
             InvalidOption: `reason` or `by` is not a string.
             RunNotFound: The run does not exist.
-            PolicyDenied: The policy denies the `cancel` action.
+            PolicyDenied: The policy denies the `cancel` action on the run or on one of
+                its children. Nothing is canceled.
         """
         check_strings(reason=reason, by=by)
         before = await self._store.runs.get(run_id)
         await self._guard.run("cancel", before)
-        run = await self._store.runs.cancel(run_id, reason, by)
-        if (before.state, before.cancel_requested_at) != (run.state, run.cancel_requested_at):
-            _publish_cancellation(self._events, run, reason, by)
-            await self._audit.record_for_run(run, "cancel", reason=reason, by=by)
-        return run
+        descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
+        groups = [descendants[start : start + MAX_PAGE_SIZE] for start in range(0, len(descendants), MAX_PAGE_SIZE)]
+        for group in groups if self._guard.is_enabled else ():
+            for child in await self._store.runs.get_each(group):
+                if isinstance(child, Run):
+                    await self._guard.run("cancel", child)
+        [run] = await self._cancel([before.id], reason, by, force=force)
+        if run is not None:
+            await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason, by=by)
+        for group in groups:
+            count = sum(child is not None for child in await self._cancel(group, reason, by, force=force))
+            target = f"the children of run {before.id} of {before.job}"
+            await self._audit.record_done("cancel", target, runs=count, reason=reason, by=by, tenant=before.tenant)
+        return run or await self._store.runs.get(run_id)
+
+    async def _cancel(
+        self, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool
+    ) -> Sequence[Run | None]:
+        """Cancel runs, and return each one that has changed."""
+        changed = await self._store.runs.cancel_many(run_ids, reason, by, force=force)
+        for run in filter(None, changed):
+            event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
+            self._events.run_changed(event, run, reason=reason, by=by, force=force or None)
+        return changed
 
     async def cancel_many(
         self,
@@ -398,6 +428,7 @@ class Runs:
         *,
         reason: str | None = None,
         by: str | None = None,
+        force: bool = False,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
         """Cancel all matching runs, oldest first.
@@ -409,6 +440,7 @@ class Runs:
             reason: An explanation to record with the change.
             by: The name to record as the principal. In the audit log, a name set with
                 `acting_as` takes precedence.
+            force: Whether to stop durable runs without letting them compensate.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 
@@ -428,11 +460,7 @@ class Runs:
         plan = build_plan(filter, options, possible=unfinished, default=unfinished)
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
-            results = await self._store.runs.cancel_many([run.id for run in group], reason, by)
-            for run in results:
-                if run is not None:
-                    _publish_cancellation(self._events, run, reason, by)
-            return [run is not None for run in results]
+            return [run is not None for run in await self._cancel([run.id for run in group], reason, by, force=force)]
 
         return await self._bulk.run("cancel", plan, apply, reason=reason, by=by)
 
@@ -511,6 +539,7 @@ class Runs:
             PayloadInvalid: `payload` is not valid for the job.
             PolicyDenied: The policy denies the `replay` action.
         """
+        require_step("Replaying a run")
         original = await self._store.runs.envelope(run_id)
         changes: dict[str, Any] = {"replay_if": only_if, "replay_from": from_step}
         # Manual retries increase `max_attempts`, so restore it from the retry policy.
@@ -681,8 +710,12 @@ class Runs:
     ) -> Run:
         """Requeue a dead-lettered, canceled or expired run.
 
-        The run keeps its ID, history and completed steps. It gets its remaining
-        attempts, or one more attempt if it has none left.
+        The run keeps its ID and history. It gets its remaining attempts, or one more
+        attempt if it has none left.
+
+        A durable run keeps its journal. A failed or canceled step gets all of its tries
+        again, unless the handler has recorded anything after it, such as a compensation.
+        In that case, pass `from_step`.
 
         Args:
             run_id: The ID of the run.
@@ -711,19 +744,19 @@ class Runs:
         return run
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
-        """Raise `InvalidOption` unless the run recorded this step or failed in it."""
-        if name is None or name in {step.name for step in await self.steps(run_id)}:
-            return
-        if not any(step_error_note(name) in error.stack for error in (await self.get(run_id)).errors):
+        """Raise `InvalidOption` unless the run's journal has an entry with this name."""
+        names = [] if name is None else [step.name for step in await self.steps(run_id)]
+        if name is not None and name not in names:
             raise InvalidOption(
-                f"Run {run_id} has no step {name!r}. Use `actorjobs runs show {run_id}` to list its steps."
+                f"Run {run_id} has no step {name!r}.{did_you_mean(str(name), names)} "
+                f"Use `actorjobs runs show {run_id}` to list its steps."
             )
 
     async def reschedule(self, run_id: str, run_at: datetime, *, by: str | None = None) -> Run:
         """Change when a waiting run is due.
 
-        A blocked run stops waiting for its dependencies, and a run that is suspended in
-        `ctx.sleep` resumes at the new time.
+        A blocked run stops waiting for its dependencies, and a durable run's sleeps and
+        step backoffs end no later than the new time.
 
         Args:
             run_id: The ID of the run.
@@ -800,129 +833,112 @@ class Runs:
         return await self._bulk.run("reschedule", plan, apply, by=by)
 
     async def send(
-        self, run_id: str, name: str, value: Any = None, *, key: str | None = None, tx: Transaction | None = None
+        self,
+        run: str | RunKey,
+        name: str,
+        value: Any = None,
+        *,
+        key: str | None = None,
+        expires_in: float | timedelta = DEFAULT_EXPIRY,
+        tx: Transaction | None = None,
     ) -> None:
-        """Send a message to a run, which receives it with `ctx.wait_for`.
+        """Send a message to a durable run, which receives it with `ctx.wait_for`.
 
-        The message is stored, so it can be sent before the run starts waiting.
+        The message is stored, so it can be sent before the run starts waiting. A
+        dead-lettered run keeps its messages for a retry, and passes those that it has not
+        received on to its replay.
 
         Args:
-            run_id: The ID of the run.
+            run: The ID of the run, or `job.key(idempotency_key)`. With a key, the message
+                can be sent before the run is dispatched.
             name: The name that the handler passes to `ctx.wait_for`, at most 100
                 characters.
-            value: The content of the message. It must be JSON-serializable, or match
-                the type that the job declares in `messages`.
+            value: The content of the message, up to 256 KiB. It must be JSON-serializable,
+                or match the type that the job declares in `messages`.
             key: An idempotency key of 1 to 255 characters. If several messages have the
-                same key, the run receives only the first.
+                same key, the run receives only the first. In a durable step, one is
+                generated by default.
+            expires_in: How long to keep the message if no run has the key yet, in seconds
+                or as a `timedelta`. Defaults to 7 days.
             tx: A transaction of the application. The message is sent when it commits.
 
         Raises:
-            RunNotFound: The run does not exist.
-            RunStateConflict: The run has finished.
+            RunNotFound: No run has this ID.
+            RunStateConflict: The run has succeeded, was canceled, or has expired.
             PayloadInvalid: `value` does not match the declared type.
-            InvalidOption: `name` or `key` is invalid, or the job declares `messages`
-                and `name` is not among them.
+            InvalidOption: An argument is invalid, or the job declares `messages` and
+                `name` is not among them.
             PolicyDenied: The policy denies the `read` or `send` action.
 
         Example:
             ```python
             await runtime.runs.send(run_id, "decision", {"approved": True})
+            await runtime.runs.send(fulfill.key("order-7"), "paid", payment)
             ```
         """
-        try:
-            message = await self._build_message(run_id, name, value, key)
-        except RunNotFound:
-            if tx is None:
-                raise
-            message = await self._build_message(
-                run_id, name, value, key, await self._store.steps.get_run_in(run_id, tx)
-            )
-        due = await (self._send(message) if tx is None else self._store.steps.send_in(message, tx))
-        if due is not None and tx is None:
-            self._events.due([due])
-        elif due is not None:
-            self._events.due_in(tx, [due])
-        await self._audit.record_message(message.run_id, name, tx)
+        await self._sender.send(Outgoing(run, name, value, key, expires_in), tx)
 
     def send_sync(
-        self, run_id: str, name: str, value: Any = None, *, key: str | None = None, tx: Transaction | None = None
+        self,
+        run: str | RunKey,
+        name: str,
+        value: Any = None,
+        *,
+        key: str | None = None,
+        expires_in: float | timedelta = DEFAULT_EXPIRY,
+        tx: Transaction | None = None,
     ) -> None:
-        """Send a message to a run from synchronous code.
+        """Send a message to a durable run from synchronous code.
 
         This is the blocking version of `send` and raises the same errors. Do not call
         it from the event loop's thread.
 
         Args:
-            run_id: The ID of the run.
+            run: The ID of the run, or `job.key(idempotency_key)`.
             name: The name that the handler passes to `ctx.wait_for`.
             value: The content of the message.
             key: An idempotency key of 1 to 255 characters.
+            expires_in: How long to keep the message if no run has the key yet.
             tx: A synchronous transaction. The message is sent when it commits.
         """
-        if tx is None:
-            run_on_loop(self._loop, lambda: self.send(run_id, name, value, key=key))
-            return
-        build = partial(self._build_message, run_id, name, value, key)
-        try:
-            message = run_on_loop(self._loop, build)
-        except RunNotFound:
-            message = run_on_loop(self._loop, partial(build, self._store.steps.get_run_sync(run_id, tx)))
-        due = self._store.steps.send_sync(message, tx)
-        if due is not None:
-            self._events.due_in(tx, [due])
-        self._audit.record_message_sync(message.run_id, name, tx)
-
-    async def _build_message(
-        self, run_id: str, name: str, value: Any, key: str | None, run: Run | None = None
-    ) -> Message:
-        """Validate, authorize and encode a message.
-
-        The run is fetched only if there is a policy or some job declares `messages`.
-        Pass `run` if the caller has dispatched the run but not yet committed it.
-
-        Returns:
-            The message, ready to be stored.
-
-        Raises:
-            InvalidOption: The job declares its messages, and `name` is not one of them.
-        """
-        check_step_name(check_text(name, "the message name", MAX_NAME_LENGTH))
-        if key is not None:
-            check_text(key, "key", 255)
-        declared: Mapping[str, TypeCodec] = {}
-        if self._guard.is_enabled or any(job.messages for job in self._registry.jobs.values()):
-            run = run or await self._reads.put(str(run_id))
-            await self._guard.run("read", run)
-            await self._guard.run("send", run)
-            definition = self._registry.jobs.get(run.job)
-            declared = {} if definition is None else definition.messages
-            if declared and name not in declared:
-                raise InvalidOption(
-                    f"Job {run.job} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."
-                )
-        codec = declared.get(name)
-        text = encode_message(value) if codec is None else codec.encode(codec.conform(value))[1]
-        return Message(run_id=str(run_id), name=name, value=text, key=key)
+        self._sender.send_sync(Outgoing(run, name, value, key, expires_in), tx)
 
     async def steps(self, run_id: str) -> Sequence[StepRecord]:
-        """List the durable steps of a run, including any that it is waiting on.
+        """List the journal of a durable run: its steps, dispatches, sleeps, and waits.
 
         Args:
             run_id: The ID of the run.
 
         Returns:
-            The steps in the order in which they were recorded.
+            The entries in the order of their latest changes. A step that is in its first
+            try has no entry yet. Secrets in results are not redacted.
 
         Raises:
             RunNotFound: The run does not exist.
             PolicyDenied: The policy does not allow reading the run.
         """
         run = await self.get(run_id)
-        [records] = await self._store.steps.list_for_runs([run.id])
-        return list(records.values())
+        [records] = await self._store.journal.list_for_runs([run.id])
+        return records
+
+    async def messages(self, run_id: str) -> Sequence[MessageRecord]:
+        """List the messages that were sent to a durable run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The pending, received, and rejected messages, oldest first. Secrets are not
+            redacted.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
+        return await self._store.inbox.list_for_run((await self.get(run_id)).id)
 
     async def delete(self, run_id: str) -> None:
-        """Delete a run with its attempts, steps and history.
+        """Delete a run with its attempts, steps, messages and history.
 
         Args:
             run_id: The ID of the run.
@@ -1085,8 +1101,8 @@ class Runs:
 
         Returns:
             An async iterator with one dictionary per run. Its keys are `run` (a `Run`),
-            `attempts` (a list of `Attempt`), `steps` (a list of `StepRecord`) and
-            `history` (a list of `HistoryEntry`).
+            `attempts` (a list of `Attempt`), `steps` (a list of `StepRecord`), `messages`
+            (a list of `MessageRecord`) and `history` (a list of `HistoryEntry`).
 
         Raises:
             InvalidOption: A criterion is unknown or invalid.
@@ -1178,11 +1194,6 @@ async def filter_page(
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
         if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
             return RunPage(runs=visible, cursor=cursor)
-
-
-def _publish_cancellation(events: Events, run: Run, reason: str | None, by: str | None) -> None:
-    event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
-    events.run_changed(event, run, reason=reason, by=by)
 
 
 def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:

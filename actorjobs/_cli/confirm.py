@@ -33,13 +33,14 @@ def change(
     """Apply an action to the selected runs, and exit with status 1 if any fail."""
     if selection.run_id is not None:
 
-        async def work(runtime: Runtime, run_id: str) -> tuple[str, Sequence[Run]]:
+        async def work(runtime: Runtime, run_id: str) -> tuple[str, Sequence[Run], bool]:
             run = await change_one(runtime.runs, run_id, **options)
-            return run_id, [] if run is None else await redact_runs(runtime, [run])
+            compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
+            return run_id, [] if run is None else await redact_runs(runtime, [run]), compensates
 
-        run_id, changed = with_run(app_name, selection.run_id, work)
+        run_id, changed, compensates = with_run(app_name, selection.run_id, work)
         if changed:
-            print_change(changed[0], as_json, replayed=action == "replay")
+            _print_change(action, changed[0], as_json, compensates=compensates)
         elif as_json:
             print_json({"deleted": run_id})
         else:
@@ -60,7 +61,13 @@ async def _change_many(
     if selection.dry_run or not selection.yes:
         preview = await change_many(runtime.runs, **options, dry_run=True)
         prompt = f"{action.capitalize()} {plural(preview.matched, 'run')}?"
-        if selection.dry_run or not preview.matched or not typer.confirm(prompt, err=True):
+        if selection.dry_run or not preview.matched:
+            return preview
+        if _allows_compensation(action, options):
+            durable = await change_many(runtime.runs, **options, has_journal=True, dry_run=True)
+            if durable.matched:
+                print_error("Durable runs that have started will compensate before they are canceled.")
+        if not typer.confirm(prompt, err=True):
             return preview
     with progress_bar(hidden=as_json) as bar:
         task = bar.add_task(action, total=None)
@@ -71,14 +78,19 @@ async def _change_many(
         return await change_many(runtime.runs, **options, on_progress=None if bar.disable else show)
 
 
-def print_change(run: Run, as_json: bool, *, replayed: bool = False) -> None:
+def _allows_compensation(action: str, options: dict[str, Any]) -> bool:
+    return action == "cancel" and not options.get("force")
+
+
+def _print_change(action: str, run: Run, as_json: bool, *, compensates: bool) -> None:
     """Print the state of a run after an action."""
     if as_json:
         print_json(run)
-    elif replayed:
+    elif action == "replay":
         print_line(f"Run {run.id} is a replay of {run.replay_of}.")
-    elif run.cancel_requested_at is not None and run.finished_at is None:
-        print_line(f"Requested cancellation of run {run.id}.")
+    elif action == "cancel" and run.finished_at is None:
+        note = " It is durable, so it will compensate first. Pass --force to skip that." if compensates else ""
+        print_line(f"Requested cancellation of run {run.id}.{note}")
     else:
         due = f", due {run.available_at.isoformat()}" if run.state in (RunState.SCHEDULED, RunState.RETRYING) else ""
         due = ", blocked by its dependencies" if run.is_blocked else due

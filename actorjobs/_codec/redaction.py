@@ -86,7 +86,7 @@ def is_secret_name(name: str) -> bool:
 class Redactor:
     """A redactor for the secrets of one run."""
 
-    def __init__(self, names: frozenset[str] | None, *contents: Any) -> None:
+    def __init__(self, names: frozenset[str] | None, *contents: Any, secrets: frozenset[str] = frozenset()) -> None:
         """Create a redactor.
 
         Args:
@@ -94,24 +94,27 @@ class Redactor:
                 or result. `None` means that the fields are unknown, so all contents are
                 redacted.
             *contents: The JSON values to collect secret values from.
+            secrets: Additional values to redact wherever they appear.
         """
         self._names = names
         self._contents = contents
+        self._extra_values = secrets
 
         self._marked = names or frozenset[str]()
 
     @cached_property
-    def _all_values(self) -> frozenset[str]:
+    def secrets(self) -> frozenset[str]:
+        """The values that are redacted wherever they appear."""
         is_marked = "" in self._marked
-        return frozenset(value for content in self._contents for value in self._find_secrets(content, marked=is_marked))
+        return self._extra_values.union(*(self._find_secrets(content, marked=is_marked) for content in self._contents))
 
     @cached_property
     def _values(self) -> frozenset[str]:
-        return frozenset(value for value in self._all_values if len(value) >= MIN_SECRET_LENGTH)
+        return frozenset(value for value in self.secrets if len(value) >= MIN_SECRET_LENGTH)
 
     @cached_property
     def _short_values(self) -> frozenset[str]:
-        return frozenset(value for value in self._all_values - self._values if value.strip())
+        return frozenset(value for value in self.secrets - self._values if value.strip())
 
     @cached_property
     def _short_tokens(self) -> re.Pattern[str]:

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._jobs.options.queue import Actor
+from actorjobs._support.framework_hooks import call_with_hooks
 
 THREAD_POLL_SECONDS = 0.1
 

@@ -15,11 +15,11 @@ from typing import Any
 from actorjobs import _codec as codec
 from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Supervisor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
+from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import CancelReason, Outcome, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import start_task
@@ -107,7 +107,6 @@ class RunningAttempt:
         self._started_after = 0.0
         self._timeout: float | None = None
         self._is_isolated = False
-        self._suspension: AttemptResult | None = None
         self._completion: AttemptResult | None = None
         self._task: asyncio.Task[CallResult] | None = None
         self._cancellation: Cancellation | None = None
@@ -122,6 +121,15 @@ class RunningAttempt:
     @property
     def has_lent_slot(self) -> bool:
         return self.slot.loan is not None and self.slot.loan.waiters > 0
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the handler has ended or has been abandoned."""
+        return self._result.done()
+
+    @property
+    def supervisor(self) -> Supervisor | None:
+        return ContextInternals(self.ctx).supervisor
 
     @property
     def coroutine(self) -> Any:
@@ -143,14 +151,14 @@ class RunningAttempt:
         self.is_on_loop = definition.is_async and not isolated
         self._is_isolated = isolated
         self._survives_lease = definition.on_lease_loss == "continue"
-        self._timeout = definition.timeout if self.claim.timeout is None else self.claim.timeout
+        if not definition.is_durable:  # Its supervisor applies the timeout to each step.
+            self._timeout = definition.timeout if self.claim.timeout is None else self.claim.timeout
 
     async def call(self, work: Coroutine[Any, Any, CallResult], variables: Context) -> CallResult:
         """Run the handler in its own task, and wait until it finishes or is abandoned.
 
-        If `suspend` was called, its result is returned, whether the handler returns or
-        raises. If `success` was called, its result is returned unless the handler
-        raises.
+        The context's supervisor, if any, has the last word on the result. If `success`
+        was called, its result is returned unless the handler raises.
         """
         self._started_after = self._clock.monotonic() - self._claimed_at
         if self.slot.loan is not None:
@@ -170,11 +178,10 @@ class RunningAttempt:
         finally:
             for timer in self._timers:
                 timer.cancel()
-        if self._suspension is not None and self.ctx.cancel_reason is CancelReason.SUSPENDED:
-            return self._suspension
         if self._completion is not None and not isinstance(result, BaseException):
-            return self._completion
-        return result
+            result = self._completion
+        supervisor = self.supervisor
+        return result if supervisor is None else supervisor.conclude(result)
 
     def child_started(self) -> None:
         """Start the timeout, now that a child process has taken the run."""
@@ -199,15 +206,27 @@ class RunningAttempt:
         elif self.is_cancelable:
             self._task.cancel()
         self._timers.append(self._clock.call_later(CANCEL_GRACE_SECONDS, self.abandon))
+        self.notify(Signal.INTERRUPT)
+
+    def request_cancel(self, *, force: bool) -> None:
+        """Cancel the run, through the context's supervisor unless `force` is set."""
+        if force or self.supervisor is None:
+            self.cancel(CancelReason.CANCELED)
+        else:
+            self.notify(Signal.CANCEL)
+
+    def notify(self, signal: Signal) -> None:
+        if (supervisor := self.supervisor) is not None:
+            supervisor.notify(signal)
+
+    def call_later(self, seconds: float, callback: Callable[[], object]) -> None:
+        """Schedule a callback, unless the handler has ended by then."""
+        if not self.is_finished:
+            self._timers.append(self._clock.call_later(seconds, callback))
 
     def now(self) -> datetime:
         """Return the current time according to the store's clock."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._claimed_at)
-
-    def suspend(self, result: AttemptResult) -> None:
-        """Interrupt the handler and end the attempt with `result`."""
-        self._suspension = result
-        self.cancel(CancelReason.SUSPENDED)
 
     def abandon(self) -> None:
         """Stop waiting for the handler, which frees its run and its slot."""
@@ -248,20 +267,14 @@ class RunningAttempt:
     def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""
         claim = self.claim
-        ctx = getattr(self, "ctx", None)
         trace_id = None
-        counters: AttemptCounters = claim
-        if ctx is not None and ctx.failures != claim.failures:  # Recording a step resets the failure count.
-            counters = AttemptCounters(
-                failures=ctx.failures, max_attempts=claim.max_attempts, lost_attempts=claim.lost_attempts
-            )
         if self._span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):
             trace_id = parse_trace_id(self.traceparent)
         return Settlement(
             claim=claim,
             outcome=result.outcome,
-            decision=decide(counters, result),
-            awaits=result.awaits,
+            decision=decide(claim, result),
+            suspension=result.suspension,
             result=result.value,
             error=result.error,
             actor=self.slot.name,

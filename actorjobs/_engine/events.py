@@ -40,6 +40,9 @@ MAX_LOGGED_TRACEBACKS = 1000
 TERMINAL_EVENTS = frozenset({"canceled", "dead_lettered", "expired", "deleted"})
 """The changes that finish a run without an attempt."""
 
+_MAKE_DUE = ("reopened", "rescheduled", "cancel_requested")
+"""The changes that can bring a waiting run's next attempt forward."""
+
 Dispatched: TypeAlias = tuple[Envelope, Accepted]
 """A dispatched envelope and its result."""
 
@@ -172,7 +175,7 @@ class Events:
 
         `event` is one of the values of `Observation.event`.
         """
-        if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.is_blocked:
+        if isinstance(run, Run) and event in _MAKE_DUE and run.state in WAITING and not run.is_blocked:
             delay = max((run.available_at - self._clock.now()).total_seconds(), 0.0)
             self._notifier.notify(run.queue, [NextAttempt(run.queue, run.job, run.id, run.attempt + 1)], delay)
         self.changed(to_observation(run, event, self._clock.now(), _drop_none(detail)))

@@ -24,7 +24,7 @@ from actorjobs._engine.extensions import ContextFactory, Runner
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
@@ -70,6 +70,7 @@ class Executor:
         self._isolated_runner = isolated_runner or self._runner
         self._tracer = services.tracer if services.tracer.is_on else None
         self._variables = contextvars.copy_context()
+        self._is_draining = False
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
 
@@ -119,19 +120,21 @@ class Executor:
             # The run was rescued and claimed again, so the earlier attempt is stale.
             self.running[run_id].cancel(CancelReason.LOST)
         self.running[run_id] = attempt
+        if self._is_draining:
+            attempt.notify(Signal.DRAIN)
         self._services.events.started(attempt.claim)
 
     async def _classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
         """Turn the error that the handler raised into the result of the attempt."""
-        internals = ContextInternals(attempt.ctx)
         claim = attempt.claim
         slot = attempt.slot
         retry = definition.retry
         slot.restarts_pool = isinstance(sole_error(error), RestartActor)
         # A canceled handler may leave a response pending on its actor's connection, so replace the actor.
-        slot.needs_restart = slot.restarts_pool or (slot.actor is not None and attempt.ctx.cancel_reason is not None)
+        slot.needs_restart |= slot.restarts_pool or (slot.actor is not None and attempt.ctx.cancel_reason is not None)
         if claim.retry is not None:
             retry = retry.overridden_by(orjson.loads(claim.retry))
+        internals = ContextInternals(attempt.ctx)
         budget = RetryBudget(
             retry=retry,
             backoff_override=lambda failures, error: definition.backoff_override(
@@ -169,6 +172,17 @@ class Executor:
         """Cancel the run's handler if it is running in this process."""
         if run_id in self.running:
             self.running[run_id].cancel(reason)
+
+    def request_cancel(self, run_id: str, *, force: bool) -> None:
+        """Apply a request to cancel the run, if it is running in this process."""
+        if run_id in self.running:
+            self.running[run_id].request_cancel(force=force)
+
+    def drain(self) -> None:
+        """Tell the handlers that the worker is shutting down."""
+        self._is_draining = True
+        for attempt in list(self.running.values()):
+            attempt.notify(Signal.DRAIN)
 
     def cancel_all(self, reason: CancelReason) -> None:
         for attempt in list(self.running.values()):

@@ -12,7 +12,6 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Executor
-from contextlib import ExitStack
 from contextvars import copy_context
 from functools import partial
 from types import FrameType
@@ -23,7 +22,6 @@ from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.framework_hooks import around_calls, around_threads, call_with_hooks
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, JobContext
@@ -32,6 +30,7 @@ from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
+from actorjobs._support.framework_hooks import around_calls, call_with_hooks, thread_hooks
 from actorjobs.errors import Fail, ResultInvalid
 
 
@@ -81,16 +80,13 @@ async def handle(
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
     if not definition.is_async:
         call = partial(_run_in_thread, call, threads)
+    if (supervisor := internals.supervisor) is not None:
+        call = partial(supervisor.run, call)
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
-        value = await (call_with_hooks(call) if around_calls else call())
-        if internals.has_pending_work:
-            await internals.finish(failed=False)
-        return build_result(definition, value)
+        return build_result(definition, await (call_with_hooks(call) if around_calls else call()))
     except BaseException as error:
-        if internals.has_pending_work:
-            await internals.finish(failed=not isinstance(error, asyncio.CancelledError))
         return error
 
 
@@ -125,9 +121,7 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
     An error raised in the thread would form a reference cycle with its future.
     """
     try:
-        with ExitStack() as stack:
-            for hook in around_threads:
-                stack.enter_context(hook())
+        with thread_hooks():
             return work(), None
     except BaseException as error:
         return None, error

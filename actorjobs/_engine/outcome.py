@@ -18,6 +18,7 @@ from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
     Cancel,
+    ContinueAsNew,
     Fail,
     FlowControl,
     LeaseLost,
@@ -46,7 +47,7 @@ class RetryBudget:
             job's custom delay in seconds, or `None` to use the policy.
         random: The source of jitter.
         failures: The number of failures before this attempt.
-        elapsed: Seconds since the dispatch, or since the last recorded step.
+        elapsed: Seconds since the dispatch.
         may_restart_actor: Whether `RestartActor` is exempt from counting as a failure.
     """
 
@@ -89,7 +90,7 @@ def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBu
     match error:
         case Cancel():
             return AttemptResult(outcome=Outcome.CANCELED, error=truncate_error(error))
-        case Fail() | PayloadInvalid():
+        case Fail() | PayloadInvalid() | ContinueAsNew():
             return failed(error)
         case Snooze() if reason is not CancelReason.CANCELED:
             return AttemptResult(outcome=Outcome.SNOOZED, delay=error.delay)

@@ -21,7 +21,6 @@ from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
-from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
 from actorjobs._model.claims import Claim, Settlement, release_claim
@@ -29,6 +28,7 @@ from actorjobs._model.retry import Exponential
 from actorjobs._model.run import RunState
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.clock import Clock, Timer
+from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import Background, ErrorLog, guard_cancellation
 
 logger = logging.getLogger("actorjobs.worker")

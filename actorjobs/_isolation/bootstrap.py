@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from actorjobs import _codec as codec
-from actorjobs._engine.framework_hooks import first_imports
 from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs import Definition, get_definition
+from actorjobs._support.framework_hooks import first_imports
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.setup import current_service_name
 

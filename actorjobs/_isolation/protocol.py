@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import datetime
 from typing import Any
 
@@ -14,11 +14,11 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
-from actorjobs._jobs import Batch, Definition, JobContext
+from actorjobs._jobs import Batch, Definition, DurableContext, JobContext
 from actorjobs._jobs.context import AttemptBackend
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.claims import Claim
-from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Outcome
 
@@ -64,6 +64,7 @@ def encode_attempt_message(
         "claimed_at": claim.claimed_at.isoformat(),
         "inserted_at": claim.inserted_at.isoformat(),
         "is_replay": claim.replay_of is not None,
+        "timeout": definition.timeout if claim.timeout is None else claim.timeout,
         "jitter": jitter,
         "trace": trace,
         "batch": None if ctx.batch is None else ctx.batch.id,
@@ -75,14 +76,13 @@ def build_context(
 ) -> JobContext[Any]:
     """Build the handler's context in the child process."""
     deadline = message["deadline"]
-    return JobContext(
+    return (DurableContext if definition.is_durable else JobContext)(
         **message["context"],
         deadline=None if deadline is None else datetime.fromisoformat(deadline),
         app=app,
         _backend=backend,
         _meta=message["meta"],
         _checkpoint=message["checkpoint"],
-        _messages=definition.messages,
         batch=None if message["batch"] is None else Batch(message["batch"], dispatcher),
     )
 
@@ -110,7 +110,9 @@ def encode_result_message(result: AttemptResult) -> Message:
         "permanent": result.permanent,
         "error": None if result.error is None else codec.encode_error(result.error),
         "value": result.value,
-        "awaits": result.awaits,
+        "counts": result.counts,
+        "is_exhausted": result.is_exhausted,
+        "suspension": None if result.suspension is None else asdict(result.suspension),
     }
 
 
@@ -126,7 +128,7 @@ def decode_result_message(message: Message) -> AttemptResult:
         error = message["error"]
         value = message["value"]
         permanent = message["permanent"] is True
-        if outcome not in (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.SNOOZED, Outcome.SUSPENDED, Outcome.CANCELED):
+        if outcome in (Outcome.RUNNING, Outcome.LOST):
             raise ValueError
         if not 0 <= delay < math.inf or not (value is None or isinstance(value, str)):
             raise ValueError
@@ -136,7 +138,19 @@ def decode_result_message(message: Message) -> AttemptResult:
             permanent=permanent,
             error=None if error is None else codec.decode_error(error),
             value=value if outcome is Outcome.SUCCEEDED else None,
-            awaits=tuple(map(str, message["awaits"])),
+            counts=message["counts"] is True,
+            is_exhausted=message["is_exhausted"] is True,
+            suspension=None if message["suspension"] is None else _decode_suspension(message["suspension"]),
         )
     except (KeyError, TypeError, ValueError):
         raise ProtocolError("Received an invalid message.") from None
+
+
+def _decode_suspension(data: Mapping[str, Any]) -> Suspension:
+    return Suspension(
+        awaits=tuple(map(str, data["awaits"])),
+        knows_cancel=data["knows_cancel"] is True,
+        has_progressed=data["has_progressed"] is True,
+        payload=None if data["payload"] is None else str(data["payload"]),
+        version=int(data["version"]),
+    )

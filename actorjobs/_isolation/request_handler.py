@@ -9,11 +9,11 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.steps import handle_step_request
-from actorjobs._jobs import JobContext
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs import DurableContext, JobContext
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.durable.context import get_journal
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
 from actorjobs.telemetry._tracing.tracer import Tracer
 
@@ -38,7 +38,7 @@ class RequestHandler:
         self._ctx = ctx
         self._dispatcher = dispatcher
         self._tracer = tracer
-        self._steps = cache(ContextInternals(ctx).new_step_backend)
+        self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
 
     async def handle(self, request: Message) -> Any:
         """Perform a request, and return its result as a JSON value.
@@ -53,8 +53,8 @@ class RequestHandler:
                 return await self._ctx.progress(request["fraction"], request["message"])
             case "checkpoint":
                 return await self._ctx.checkpoint(**request["state"])
-            case "load_steps" | "save_step":
-                return await handle_step_request(self._steps(), request)
+            case "journal" if self._journal is not None:
+                return await self._journal.handle(request)
             case "accept":
                 if self._tracer is not None and request["trace"] is not None:
                     self._tracer.attach_context(request["trace"])
@@ -81,7 +81,8 @@ class RequestHandler:
             case "wait":
                 return encode_run(await self._dispatcher.runs.wait(request["run_id"], request["timeout"]))
             case "cancel":
-                return encode_run(await self._dispatcher.runs.cancel(request["run_id"], reason=request["reason"]))
+                options = {name: request[name] for name in ("reason", "children", "force")}
+                return encode_run(await self._dispatcher.runs.cancel(request["run_id"], **options))
             case "replay":
                 runs = self._dispatcher.runs
                 return await runs.replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actorjobs._jobs.context import JobContext, current_context, running_context
-from actorjobs._jobs.declare.classes import Job
+from actorjobs._jobs.declare.classes import DurableJob, Job
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
 from actorjobs._jobs.declare.ref import JobRef
@@ -12,6 +12,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.chain import Chain, chain
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, build_request
+from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.middleware import CallNext, DispatchNext
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
@@ -44,6 +45,8 @@ __all__ = [
     "Definition",
     "DispatchNext",
     "Dispatchable",
+    "DurableContext",
+    "DurableJob",
     "EnvelopeOptions",
     "Job",
     "JobContext",

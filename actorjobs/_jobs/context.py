@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import datetime
+from enum import StrEnum
 from functools import cache
 from hashlib import sha256
-from inspect import iscoroutine
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast, overload
 
 from typing_extensions import ParamSpec, TypeVar, Unpack
@@ -29,13 +29,19 @@ from actorjobs._jobs.dispatch.request import (
     RunHandle,
     build_request,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, current_step, running_handler, tenant
+from actorjobs._jobs.dispatch.routing import RunningHandler, effect_scope, running_handler
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
-from actorjobs._jobs.steps.runner import AttemptSteps, StepBackend, StepName
-from actorjobs._model.run import Accepted, CancelReason, Envelope, new_traceparent, parse_trace_id, with_inherited_trace
+from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.run import (
+    CancelReason,
+    Envelope,
+    ErrorInfo,
+    new_traceparent,
+    parse_trace_id,
+    with_inherited_trace,
+)
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, describe
 
 if TYPE_CHECKING:
@@ -51,6 +57,10 @@ T = TypeVar("T")
 A = ParamSpec("A")
 
 _LOGGER = logging.getLogger("actorjobs.job")
+DURABLE_METHODS = {
+    *(name + suffix for name in ("step", "sleep", "wait_for", "wait_any", "now") for suffix in ("", "_sync")),
+    *("gather", "branches", "options", "scope", "uuid", "record_step_in"),
+}
 
 
 class AttemptBackend(Protocol):
@@ -62,11 +72,49 @@ class AttemptBackend(Protocol):
 
     async def complete_in(self, tx: Transaction, result: Any) -> None: ...
 
-    @property
-    def steps(self) -> Callable[[], StepBackend]: ...
-
     def run_on_loop(self, make: Callable[[], Any]) -> Any:
         """Await `make()` on the runtime's event loop, from a handler's thread."""
+        ...
+
+
+class Signal(StrEnum):
+    """An event that the worker reports to a `Supervisor`."""
+
+    CANCEL = "cancel"
+    """Cancellation of the run was requested, without `force`."""
+    DRAIN = "drain"
+    """The worker has started to shut down."""
+    INTERRUPT = "interrupt"
+    """The attempt is being canceled. `cancel_reason` says why."""
+    MESSAGE = "message"
+    """This process has sent the run a message."""
+
+
+class Supervisor(Protocol):
+    """A feature that runs the handler and takes over its timeout and cancellation."""
+
+    @property
+    def changed_at(self) -> datetime | None:
+        """The time of the run's latest progress, from which `max_elapsed` is measured."""
+        ...
+
+    @property
+    def has_busy_threads(self) -> bool:
+        """Whether part of the handler is running in a thread."""
+        ...
+
+    async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Call the handler, inside any middleware."""
+        ...
+
+    def notify(self, signal: Signal) -> None: ...
+
+    def conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
+        """Return the result of the attempt, given what the handler returned or raised."""
+        ...
+
+    def redact(self, error: ErrorInfo) -> ErrorInfo:
+        """Redact the secrets that the handler has received from an error."""
         ...
 
 
@@ -74,17 +122,17 @@ class AttemptBackend(Protocol):
 class JobContext(DispatchMixin, Generic[C]):
     """The current attempt of a run, as passed to its handler.
 
-    Use the context to report progress, save checkpoints, run durable steps, and
-    dispatch child runs. The type parameter is the type of `app`. In a `def` handler,
-    call the methods that end in `_sync`. In tests, create a context with
-    `actorjobs.testing.fake_context`.
+    Use the context to report progress, save checkpoints, and dispatch child runs. For
+    durable steps, take a `DurableContext` instead. The type parameter is the type of
+    `app`. In a `def` handler, call the methods that end in `_sync`. In tests, create a
+    context with `actorjobs.testing.fake_context`.
 
     Attributes:
         run_id: The ID of the run, which is the same in every attempt.
         job: The job name.
         queue: The queue name.
         attempt: The attempt number, starting at 1.
-        failures: The number of failed attempts so far. Recording a step resets it to 0.
+        failures: The number of failed attempts so far.
         max_attempts: The number of failures after which the run is dead-lettered.
         tenant: The tenant that owns the run, or `None`.
         traceparent: The W3C `traceparent` of this attempt, or `None`.
@@ -127,14 +175,11 @@ class JobContext(DispatchMixin, Generic[C]):
     """The last checkpoint of an earlier attempt, as JSON text."""
     _actor: Actor | None = None
     """The custom `Actor` that performs this run, if the queue has an actor class."""
-    _messages: Collection[str] = ()
-    """The message names that the job declares."""
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
     _batches: Counter[str] | None = None
     """The number of batches that the handler has created, by name and callbacks."""
-    _steps: AttemptSteps | None = None
-    """Created when the handler first runs a step, sleeps, waits, or dispatches."""
+    _supervisor: Supervisor | None = None
     _after_checkpoint: Callable[[], Awaitable[None]] | None = None
 
     @property
@@ -143,10 +188,9 @@ class JobContext(DispatchMixin, Generic[C]):
 
         Pass it to services that deduplicate requests, such as payment or email
         providers. The key is the `idempotency_key` of the dispatch, or the run ID if
-        the dispatch had no key. Inside a step, a slash and the step name are appended.
+        the dispatch had no key.
         """
-        step = current_step.get()
-        return f"{self._idempotency_key}/{step}" if step else self._idempotency_key
+        return self._idempotency_key
 
     @property
     def is_last_attempt(self) -> bool:
@@ -225,155 +269,11 @@ class JobContext(DispatchMixin, Generic[C]):
         Raises:
             PayloadInvalid: The state is too large or cannot be stored as JSON.
         """
-        stored: dict[str, Any] = _checkpoint_codec().encode(state)[0]
+        stored: dict[str, Any] = checkpoint_codec().encode(state)[0]
         await self._backend.save_checkpoint(stored)
         self._state = stored
         if self._after_checkpoint is not None:
             await self._after_checkpoint()
-
-    @overload
-    async def step(
-        self, name: StepName, work: Callable[A, Awaitable[T]], /, *args: A.args, **kwargs: A.kwargs
-    ) -> T: ...
-
-    @overload
-    async def step(self, name: StepName, work: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T: ...
-
-    def step(self, name: StepName, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
-        """Run a function as a durable step and record its result.
-
-        Later attempts of the run get the recorded result without calling the function.
-        If the worker dies after the call but before the result is recorded, the step
-        runs again, so pass `idempotency_key` to external services or use
-        `record_step_in`.
-
-        A step has no retry policy of its own. If it raises, the attempt fails and the
-        job's policy applies. If the handler catches the exception and continues, the
-        exception is recorded and raised again in later attempts. See
-        docs/jobs/durable-steps.md.
-
-        Args:
-            name: The step name, 1 to 100 characters without `(`, `/`, or `#`. A name
-                can be reused in a loop, but concurrent steps need distinct names. For a
-                renamed step, pass all of its names with the current name first, as in
-                `("charge", "pay")`.
-            work: The function to call. A `def` function runs in a thread. The return
-                annotation determines how the result is stored and restored.
-            *args: Positional arguments for `work`.
-            **kwargs: Keyword arguments for `work`.
-
-        Returns:
-            The function's result after a round trip through JSON, so that every attempt
-            sees the same value.
-
-        Raises:
-            InvalidOption: The name is invalid, or a step with this name is running.
-            ResultInvalid: The recorded result no longer matches the return type.
-            Fail: The function returned a value that cannot be stored. The run is not
-                retried, because a retry would repeat the work.
-            StepFailed: The step's recorded exception cannot be reconstructed.
-
-        Example:
-            ```python
-            payment = await ctx.step("charge", charge, order)
-            await ctx.sleep(timedelta(days=2))
-            await ctx.step("ship", ship, order, payment)
-            ```
-        """
-        return self._attempt_steps.step(name, work, args, kwargs)
-
-    async def record_step_in(self, tx: Transaction, result: Any = None) -> None:
-        """Record the current step's result inside your own transaction.
-
-        Your changes and the step's record commit together, so the changes take effect
-        exactly once. Call this method from inside a step.
-
-        Args:
-            tx: A SQLAlchemy session or connection to the store's database.
-            result: The step's result. It must match the step's return annotation.
-
-        Raises:
-            LeaseLost: Another attempt has completed the step. Do not commit.
-            InvalidOption: No step is running.
-            ResultInvalid: `result` does not match the step's return type.
-        """
-        await self._attempt_steps.record_in(tx, result)
-
-    async def sleep(self, delay: Duration, name: str = "") -> None:
-        """Suspend the run and resume it after a delay.
-
-        A suspended run does not occupy a worker slot, and it survives restarts and
-        deploys. To suspend, the handler is canceled, so its `finally` blocks run. To
-        resume, the handler is called again from the top, and completed steps return
-        their recorded results. A sleep of one second or less does not suspend the run.
-
-        Args:
-            delay: The time to sleep, in seconds or as a `timedelta`, up to 365 days.
-            name: An optional name that identifies this sleep across attempts. Sleeps
-                with the same name are matched by their order.
-
-        Raises:
-            InvalidOption: `delay` is out of range, or the call is inside a step.
-        """
-        await self._attempt_steps.sleep(seconds(delay, "delay"), name)
-
-    @overload
-    async def wait_for(self, target: str, kind: type[T], timeout: Duration | None = None) -> T | None: ...
-
-    @overload
-    async def wait_for(self, target: RunHandle[T], *, timeout: Duration | None = None) -> T | None: ...
-
-    async def wait_for(self, target: Any, kind: Any = None, timeout: Duration | None = None) -> Any:
-        """Suspend the run until a message arrives or another run finishes.
-
-        The run is suspended and resumed in the same way as by `sleep`. Send messages
-        with `runtime.runs.send`. Messages with the same name are delivered in order,
-        one per call, even if they were sent before the call.
-
-        Args:
-            target: A message name, or the `RunHandle` of the run to wait for.
-            kind: The type of the message. Omit it when waiting for a run.
-            timeout: The maximum time to wait, in seconds or as a `timedelta`, up to 365
-                days. By default, there is no limit.
-
-        Returns:
-            The message or the other run's result, or `None` if the timeout expired.
-
-        Raises:
-            RunFailed: The other run was dead-lettered, was canceled, or expired.
-            ResultInvalid: The message or result does not match its type, or the result
-                could not be stored.
-            InvalidOption: `target` is invalid or is missing from the job's `messages`,
-                the handler is already waiting for that run, or the call is inside a
-                step.
-
-        Example:
-            ```python
-            approval = await ctx.wait_for("approval", Approval, timeout=3600)
-            if approval is None:
-                raise aj.Cancel("Not approved in time.")
-            ```
-        """
-        timeout_seconds = None if timeout is None else seconds(timeout, "timeout")
-        if isinstance(target, RunHandle):
-            return await self._attempt_steps.wait_for_run(target, timeout_seconds)  # pyright: ignore[reportUnknownArgumentType]
-        if not isinstance(target, str):
-            raise InvalidOption(
-                f"wait_for() expected a message name or a run handle, got {describe(target)}. To wait for a batch, "
-                "use its then= callback, or dispatch a run with after=batch and wait for that run."
-            )
-        if self._messages and target not in self._messages:
-            raise InvalidOption(
-                f"Job {self.job!r} does not declare the message {target!r}, so it can never be sent. "
-                "Add it to messages=."
-            )
-        return await self._attempt_steps.wait_for(target, kind, timeout_seconds, declared=bool(self._messages))
-
-    @property
-    def _attempt_steps(self) -> AttemptSteps:
-        if self._steps is None:
-            self._steps = AttemptSteps(self, self._backend.steps())
-        return self._steps
 
     async def complete_in(self, tx: Transaction, result: Any = None) -> None:
         """Mark the run as succeeded inside your own transaction.
@@ -410,34 +310,6 @@ class JobContext(DispatchMixin, Generic[C]):
     def checkpoint_sync(self, **state: Any) -> None:
         """Save a checkpoint from a `def` handler. See `checkpoint`."""
         self._on_loop(lambda: self.checkpoint(**state))
-
-    def step_sync(self, name: StepName, work: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
-        """Run a durable step in the thread of a `def` handler. See `step`."""
-        step = self._on_loop(lambda: self._attempt_steps.begin(name, work))
-        if step.is_recorded:
-            return cast("T", step.recorded_result())
-        with step.running():
-            try:
-                value = work(*args, **kwargs)
-            except BaseException as error:
-                failure = error
-                self._on_loop(lambda: self._attempt_steps.failed(step, failure))
-                raise
-        return cast("T", self._on_loop(lambda: self._attempt_steps.end(step, value)))
-
-    def sleep_sync(self, delay: Duration, name: str = "") -> None:
-        """Suspend the run from a `def` handler. See `sleep`."""
-        self._on_loop(lambda: self.sleep(delay, name))
-
-    @overload
-    def wait_for_sync(self, target: str, kind: type[T], timeout: Duration | None = None) -> T | None: ...
-
-    @overload
-    def wait_for_sync(self, target: RunHandle[T], *, timeout: Duration | None = None) -> T | None: ...
-
-    def wait_for_sync(self, target: Any, kind: Any = None, timeout: Duration | None = None) -> Any:
-        """Wait for a message or a run from a `def` handler. See `wait_for`."""
-        return self._on_loop(lambda: self.wait_for(target, kind, timeout))
 
     @overload
     def dispatch_sync(self, job: Dispatchable[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
@@ -481,6 +353,12 @@ class JobContext(DispatchMixin, Generic[C]):
         """Await `make()` on the event loop, from the thread of a `def` handler."""
         return cast("T", self._backend.run_on_loop(make))
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            hint = " Annotate the handler's context as ctx: aj.DurableContext." if name in DURABLE_METHODS else ""
+            raise AttributeError(f"{type(self).__name__} has no attribute {name!r}.{hint}", name=name, obj=self)
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of run {self.run_id}, attempt {self.attempt} of job {self.job!r}>"
 
@@ -497,36 +375,29 @@ class ContextInternals:
         self.context = context
 
     @property
-    def has_pending_work(self) -> bool:
-        """Whether `finish` has to be awaited when the handler ends."""
-        return self.context._steps is not None
-
-    @property
-    def has_busy_threads(self) -> bool:
-        """Whether a step is running in a thread."""
-        steps = self.context._steps
-        return steps is not None and steps.in_threads > 0
+    def supervisor(self) -> Supervisor | None:
+        return self.context._supervisor
 
     @property
     def last_progress_at(self) -> datetime | None:
-        """The time of the last recorded step. `max_elapsed` is measured from it."""
-        steps = self.context._steps
-        return None if steps is None else steps.last_progress_at
+        supervisor = self.supervisor
+        return None if supervisor is None else supervisor.changed_at
 
-    async def finish(self, *, failed: bool) -> None:
-        """Wait for any steps that a failed handler left running, then reject new steps."""
-        await self.context._attempt_steps.close(failed=failed)
+    @property
+    def backend(self) -> AttemptBackend:
+        return self.context._backend
+
+    @property
+    def idempotency_key(self) -> str:
+        """The run's idempotency key, without the name of a durable step."""
+        return self.context._idempotency_key
 
     def redact(self, result: AttemptResult) -> AttemptResult:
-        """Redact the secrets of step results and messages from the attempt's error."""
-        steps = self.context._steps
-        if steps is None or result.error is None:
+        """Redact the secrets that the supervisor knows from the attempt's error."""
+        supervisor = self.context._supervisor
+        if supervisor is None or result.error is None:
             return result
-        return replace(result, error=steps.redact(result.error))
-
-    def new_step_backend(self) -> StepBackend:
-        """Return an object that records the steps of this attempt."""
-        return self.context._backend.steps()
+        return replace(result, error=supervisor.redact(result.error))
 
     def after_checkpoint(self, callback: Callable[[], Awaitable[None]]) -> None:
         """Await `callback` after every checkpoint and propagate its errors.
@@ -535,26 +406,19 @@ class ContextInternals:
         """
         self.context._after_checkpoint = callback
 
-    async def accept_once(
-        self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
-    ) -> Sequence[Accepted]:
-        """Call `accept`, skipping envelopes that an earlier attempt dispatched."""
-        return await self.context._attempt_steps.accept(envelopes, accept, tx)
+    def next_batch_key(self, identity: str) -> str:
+        """Return the key of the handler's next batch with this name and these callbacks.
 
-    async def make_batch(self, identity: str, make: Callable[[str | None, str], Awaitable[str]]) -> str:
-        """Return the ID of the handler's next batch with this name and these callbacks.
-
-        `make` receives the ID that an earlier attempt recorded, if any, and a batch key
-        that is the same in every attempt.
+        The key starts with the run ID, and is the same in every attempt.
         """
         context = self.context
+        scope = effect_scope.get()
+        if scope is not None:
+            return scope.effect_key("Creating a batch", identity, spans_checkpoints=True)[0].removeprefix(GENERATED_KEY)
         if context._batches is None:
             context._batches = Counter()
         context._batches[identity] += 1
-        batch_key = f"{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
-        return await context._attempt_steps.make_batch(
-            batch_key, lambda recorded_id: make(recorded_id, f"{context.run_id}:{batch_key}")
-        )
+        return f"{context.run_id}:{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
 
     def on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Await `make()` on the event loop, from the thread of a `def` handler."""
@@ -602,22 +466,6 @@ def _clip_message(value: object) -> str | None:
     return codec.clip(value, codec.LIMITS.progress_message)
 
 
-def call_directly(handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a handler as a plain function, under the tenant of its test context."""
-    if running_handler.get() is None:
-        for argument in (*args, *kwargs.values()):
-            if isinstance(argument, JobContext) and argument.tenant is not None:
-                with tenant(argument.tenant):
-                    result = handler(*args, **kwargs)
-                return _await_as_tenant(argument.tenant, result) if iscoroutine(result) else result
-    return handler(*args, **kwargs)
-
-
-async def _await_as_tenant(name: str, work: Awaitable[T]) -> T:
-    with tenant(name):
-        return await work
-
-
 def current_context() -> JobContext[Any]:
     """Return the context of the running handler.
 
@@ -652,5 +500,5 @@ def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:
 
 
 @cache
-def _checkpoint_codec() -> codec.TypeCodec:
+def checkpoint_codec() -> codec.TypeCodec:
     return codec.TypeCodec(Any, what="checkpoint", limit=codec.LIMITS.checkpoint)

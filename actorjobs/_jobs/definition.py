@@ -50,10 +50,12 @@ class Definition(JobSignature):
         plaintext_fields: The payload fields that are stored unencrypted.
         upcast: The function that migrates older payloads, or `None`.
         messages: The codecs of the declared messages, by name.
+        deadline: The time limit for a whole durable run in seconds, or `None`.
         isolation: The child process settings, or `None` to run in the worker process.
         on_lease_loss: Whether the handler is canceled or continues after a lost lease.
         limits: The job's concurrency limits, rate limits, and circuit breakers.
         is_async: Whether the handler is a coroutine function.
+        is_durable: Whether the handler takes a `DurableContext`.
         constructor: The schema of the arguments of `Job.build`, or `None` if the job
             has no constructor arguments.
     """
@@ -67,10 +69,12 @@ class Definition(JobSignature):
     plaintext_fields: tuple[str, ...] = ()
     upcast: Upcast | None = field(default=None, repr=False)
     messages: Mapping[str, TypeCodec] = field(default_factory=dict[str, TypeCodec], repr=False)
+    deadline: float | None = None
     isolation: Process | None = None
     on_lease_loss: OnLeaseLoss = "cancel"
     limits: tuple[Limit, ...] = ()
     is_async: bool
+    is_durable: bool = False
     constructor: ParametersPayload | None = field(default=None, repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -209,6 +213,7 @@ class FunctionDefinition(Definition):
 
     function: Callable[..., Any] = field(repr=False)
     takes_context: bool
+    is_context_first: bool = False
 
     @property
     def handler(self) -> Callable[..., Any]:
@@ -218,7 +223,7 @@ class FunctionDefinition(Definition):
         context = (ctx,) if self.takes_context else ()
         if isinstance(self.payload, ParametersPayload):
             return self.function(*context, **bound)
-        return self.function(bound, *context)
+        return self.function(ctx, bound) if self.is_context_first else self.function(bound, *context)
 
 
 definition_adapters: dict[type, Callable[[Any], Definition]] = {}
@@ -282,6 +287,11 @@ def define(
         _check_fields("limits", limited, {*payload.fields, "tenant"})
         for option in ("display_fields", "plaintext_fields"):
             _check_fields(option, [path.partition(".")[0] for path in checked.get(option, ())], payload.fields)
+    for option in ("deadline", "messages"):
+        if checked.get(option) and not extra_fields.get("is_durable"):
+            raise InvalidOption(
+                f"{option}= requires a durable handler. Annotate its context as ctx: aj.DurableContext."
+            )
     if "isolation" in checked and "<locals>" in script:
         raise InvalidOption(
             "isolation= requires a handler at the top level of a module, because the child process imports it."

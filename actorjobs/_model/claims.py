@@ -11,7 +11,7 @@ from dataclasses import field, replace
 from datetime import datetime
 from typing import NamedTuple
 
-from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, decide
+from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, Suspension, decide
 from actorjobs._model.run import ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 
@@ -127,7 +127,7 @@ class Settlement:
         started_after: Seconds between the claim and the start of the handler.
         seconds: The duration of the attempt.
         trace_id: The attempt's trace ID, if it differs from the run's.
-        awaits: The names of the messages that the run is waiting for.
+        suspension: The state of a durable handler that will be resumed.
     """
 
     claim: Claim
@@ -140,7 +140,7 @@ class Settlement:
     seconds: float | None = None
     span_id: str | None = None
     trace_id: str | None = None
-    awaits: tuple[str, ...] = ()
+    suspension: Suspension | None = None
 
     @property
     def fence(self) -> Fence:

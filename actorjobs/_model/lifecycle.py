@@ -88,25 +88,46 @@ class AttemptCounters:
 
 
 @frozen
+class Suspension:
+    """The state in which a durable handler leaves its run between two attempts.
+
+    Attributes:
+        awaits: The names of the pending waits.
+        knows_cancel: Whether the attempt has seen a request to cancel the run.
+        has_progressed: Whether the attempt completed a step and no step failed.
+        payload: The payload of the next generation as JSON text, after `ContinueAsNew`.
+        version: The version of `payload`.
+    """
+
+    awaits: tuple[str, ...] = ()
+    knows_cancel: bool = False
+    has_progressed: bool = False
+    payload: str | None = None
+    version: int = 1
+
+
+@frozen
 class AttemptResult:
     """The outcome of an attempt, with its error or return value.
 
     Attributes:
         delay: Seconds until the next attempt.
         permanent: Whether the failure is non-retryable.
-        counts: Whether a lost attempt counts against the run. This is `False` if
-            another run caused the loss of the worker.
+        counts: Whether a failed or lost attempt counts against the run. This is `False`
+            if a step counts the failure, or if another run caused the loss of the worker.
+        is_exhausted: Whether a permanent failure came from a step with no tries left.
         value: The handler's return value as JSON text.
-        awaits: The names of the messages that a suspended run is waiting for.
+        suspension: The state of a durable handler that will be resumed.
     """
 
     outcome: Outcome
     delay: float = 0.0
     permanent: bool = False
     counts: bool = True
+    is_exhausted: bool = False
     error: ErrorInfo | None = None
     value: str | None = None
-    awaits: tuple[str, ...] = ()
+    suspension: Suspension | None = None
 
 
 @frozen
@@ -158,13 +179,13 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
 
 
 def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
-    failures = counters.failures + 1
-    exhausted = failures >= counters.max_attempts
+    failures = counters.failures + result.counts
+    exhausted = result.counts and failures >= counters.max_attempts
     is_final = result.permanent or exhausted
     transition = T.DEAD_LETTER if is_final else T.RETRY
     reason: str | None = None
     if is_final:
-        reason = "permanent" if result.permanent else "exhausted"
+        reason = "permanent" if result.permanent and not result.is_exhausted else "exhausted"
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],

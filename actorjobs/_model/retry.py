@@ -220,8 +220,8 @@ class Retry:
                 precedence over `on`.
             max_elapsed: The time limit for retries, in seconds or as a `timedelta`,
                 measured from the dispatch. A retry that would be due after the limit is
-                not scheduled, and the run is dead-lettered. For a job with durable
-                steps, the time is measured from the last recorded step.
+                not scheduled, and the run is dead-lettered. For a durable step, the
+                time is measured from the step's first try.
 
         Raises:
             InvalidOption: An argument has the wrong type or is out of range.
@@ -273,7 +273,7 @@ class Retry:
         """Check whether the next retry would be due after `max_elapsed`.
 
         Args:
-            elapsed: Seconds since the dispatch, or since the last recorded step.
+            elapsed: Seconds since the dispatch, or since a durable step's first try.
             delay: Seconds until the next retry.
 
         Returns:

@@ -82,8 +82,8 @@ class Outcome(StrEnum):
         INTERRUPTED: The worker released the run, for example at shutdown.
         LOST: The worker died or lost its lease.
         SNOOZED: The handler raised `Snooze`.
-        SUSPENDED: The handler is waiting in `ctx.sleep` or `ctx.wait_for` and will be
-            resumed.
+        SUSPENDED: A durable handler is sleeping or waiting, or has raised
+            `ContinueAsNew`. It will be resumed.
     """
 
     RUNNING = "running"
@@ -105,7 +105,8 @@ class CancelReason(StrEnum):
         TIMEOUT: The attempt exceeded its timeout.
         SHUTDOWN: The worker is shutting down.
         LOST: The worker no longer owns the run.
-        SUSPENDED: The run is being suspended by `ctx.sleep` or `ctx.wait_for`.
+        SUSPENDED: A durable handler cannot continue in this attempt, for example
+            because it is sleeping or a step has to be retried.
     """
 
     CANCELED = "canceled"
@@ -197,32 +198,6 @@ class Attempt:
     error: ErrorInfo | None
     trace_id: str | None
     span_id: str | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepRecord:
-    """The record of a durable step, sleep, or wait for a message.
-
-    A pending record has neither a `result` nor an `error`.
-
-    Attributes:
-        name: The name that identifies the record within its run.
-        result: The step's result or the received message, as JSON text.
-        error: The step's error, as JSON text.
-        due_at: The time at which a sleep ends or a wait times out.
-        at: The time at which the step was recorded.
-    """
-
-    name: str
-    result: str | None = None
-    error: str | None = None
-    due_at: datetime | None = None
-    at: datetime | None = None
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the record has a result or an error."""
-        return self.result is not None or self.error is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -320,7 +295,10 @@ class Run:
         errors: The errors of failed attempts.
         attempt: The number of the latest attempt, or 0 before the first. It increases
             with every claim, including after a snooze or a shutdown.
-        failures: The number of attempts that failed or timed out.
+        failures: The number of attempts that failed or timed out. The steps of a
+            durable handler count their failures separately.
+        generation: 1, plus the number of times that the handler has raised
+            `ContinueAsNew`.
         lost_attempts: The number of consecutive attempts that lost their worker.
         max_attempts: The number of failures at which the run is dead-lettered.
         timeout: The time limit per attempt, or `None` for no limit.
@@ -335,8 +313,8 @@ class Run:
         canceled_at: The time at which the run was canceled.
         expired_at: The time at which the run expired.
         claimed_by: The worker that claimed the run.
-        cancel_requested_at: The time at which cancellation of the running attempt was
-            requested.
+        cancel_requested_at: The time at which cancellation was requested, if the run
+            was running or had a journal.
         reason: The reason for the current state, such as `exhausted`, `permanent`,
             `poison`, or the reason given for a cancellation.
         script: The import path of the handler, as `module:qualname`.
@@ -381,6 +359,7 @@ class Run:
     errors: tuple[ErrorInfo, ...] = ()
     attempt: int = 0
     failures: int = 0
+    generation: int = 1
     lost_attempts: int = 0
     max_attempts: int
     timeout: float | None = None
@@ -483,7 +462,8 @@ class Envelope(BaseModel):
         idempotency_key: A key that deduplicates dispatches of the same job and tenant.
         key_expires_in: The lifetime of the idempotency key.
         on_failed_key: The behavior if the idempotency key belongs to a failed run.
-            `new` creates another run, and `return` returns the failed run.
+            `new` creates another run, and `return` returns the failed run. `None` means
+            `return` if that run has a journal, and `new` otherwise.
         tags: Labels for searching and filtering.
         meta: Application metadata, as a JSON object.
         script: The import path of the handler, as `module:qualname`.
@@ -522,7 +502,7 @@ class Envelope(BaseModel):
     priority: int = 4
     idempotency_key: str | None = None
     key_expires_in: float | None = None
-    on_failed_key: Literal["new", "return"] = "new"
+    on_failed_key: Literal["new", "return"] | None = None
     tags: tuple[str, ...] = ()
     meta: dict[str, Any] = Field(default_factory=dict)
     script: str | None = None
@@ -574,6 +554,7 @@ class RunFilter:
         parent: The ID of the run that dispatched the run.
         batch: A batch ID.
         replayed: Whether the run has been replayed.
+        has_journal: Whether the run has recorded a step, sleep, or wait.
         error: The IDs of the error groups to include.
         worker: A worker that is performing or has performed the run.
         idempotency_key: An idempotency key.
@@ -596,6 +577,7 @@ class RunFilter:
     parent: str | None = None
     batch: str | None = None
     replayed: bool | None = None
+    has_journal: bool | None = None
     error: tuple[str, ...] | None = None
     worker: str | None = None
     idempotency_key: str | None = None

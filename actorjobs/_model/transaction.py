@@ -16,3 +16,7 @@ class Transaction(Protocol):
     def in_transaction(self) -> bool:
         """Return `True` if a transaction is in progress."""
         ...
+
+
+STORE_CONNECTION = "actorjobs_store"
+"""The key in SQLAlchemy's `Connection.info` that marks the store's own connections."""

@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import orjson
@@ -24,72 +23,15 @@ from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
+from actorjobs._jobs.durable.context import DurableContext, attach_journal
+from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.middleware import Middleware
-from actorjobs._jobs.steps.names import ABANDONED, numbered_names, run_message, shift_messages, wait_key
-from actorjobs._jobs.steps.values import encode_message
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.run import CancelReason, Envelope, StepRecord, new_traceparent
+from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.transaction import Transaction
+from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
 from actorjobs._tasks import portal_loop, run_in_new_loop, run_on_loop, start_task
-from actorjobs.errors import AttemptTimedOut, ContextMissing, IgnoredCancellation, ResultInvalid
-
-
-class LocalSteps:
-    """An in-memory step backend in which sleeps return immediately.
-
-    `messages` contains the messages that the handler will receive, by name.
-    """
-
-    is_cancelable = True
-    is_replay = False
-
-    def __init__(self, messages: Mapping[str, Sequence[Any]] | None = None) -> None:
-        self.done: dict[str, StepRecord] = {}
-        self._time = datetime.now(UTC)
-        for name, values in (messages or {}).items():
-            for key, value in zip(numbered_names(wait_key(name)), values, strict=False):
-                self.done[key] = StepRecord(name=key, result=encode_message(value), at=self._time)
-
-    def report_success(self, run_id: str, result: Any) -> None:
-        """Record that another run succeeded, so that waiting for it returns `result`."""
-        key = wait_key(run_message(run_id))
-        message = {"state": "succeeded", "result": result, "reason": None, "replayed_as": None}
-        self.done[key] = StepRecord(name=key, result=codec.encode(message), at=self._time)
-
-    async def load_steps(self) -> Mapping[str, StepRecord]:
-        return self.done
-
-    async def save_step(self, step: StepRecord) -> bool:
-        for old, new in shift_messages(self.done, step.name) if step.error == ABANDONED else ():
-            self.done[new] = replace(self.done.pop(old), name=new)
-        can_save = step.name not in self.done or self.done[step.name].result is None
-        if can_save:
-            self.done[step.name] = step
-        return can_save
-
-    async def save_step_in(self, step: StepRecord, _tx: Any) -> bool:
-        return await self.save_step(step)
-
-    async def has_run(self, _run_id: str) -> bool:
-        return True
-
-    def span(self, _name: str) -> AbstractContextManager[object]:
-        return nullcontext()
-
-    def now(self) -> datetime:
-        return self._time
-
-    async def pause(self, seconds: float) -> None:
-        self._time += timedelta(seconds=seconds)
-
-    def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
-        if delay is None:
-            names = ", ".join(awaits)
-            raise ContextMissing(f"The handler would wait forever for {names}. Provide the message, or set a timeout.")
-        self._time += timedelta(seconds=delay)
-
-    def lost(self) -> None:
-        """Do nothing, because no other attempt can take over an inline run."""
+from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid, ResultTimeout
 
 
 class LocalBackend:
@@ -98,15 +40,11 @@ class LocalBackend:
     Calls from a `def` handler run on `loop`, or on a temporary loop if there is none.
     """
 
-    def __init__(self, steps: LocalSteps, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        self._steps = steps
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
         self.progress_updates: list[tuple[float, str | None]] = []
         self.checkpoints: list[Mapping[str, Any]] = []
         self.completions: list[Any] = []
-
-    def steps(self) -> LocalSteps:
-        return self._steps
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
         self.progress_updates.append((fraction, message))
@@ -144,13 +82,23 @@ async def perform_inline(
     """
     constructor_args = codec.encode(envelope.constructor_args) if envelope.constructor_args else None
     bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
-    ctx = _build_context(envelope, app)
+    ctx = _build_context(definition, envelope, app)
+    if isinstance(ctx, DurableContext):
+        retry = definition.retry if envelope.retry is None else definition.retry.overridden_by(envelope.retry)
+        options = JournalOptions(
+            definition,
+            retry,
+            envelope.timeout,
+            payload=codec.encode(envelope.payload),
+            constructor_args=constructor_args,
+        )
+        attach_journal(ctx, MemoryJournal(partial(_find_outcome, dispatcher)), options)
     threads = CapacityLimiter(math.inf)
     work = handle(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
     )
     task = start_task(work, name=envelope.id, context=copy_context())
-    timed_out = not (await _wait(task, definition, envelope.timeout))[0]
+    timed_out = not (await _wait(task, definition, None if definition.is_durable else envelope.timeout))[0]
     if timed_out:
         ctx.cancel_reason = CancelReason.TIMEOUT
         _cancel(task, definition)
@@ -189,9 +137,19 @@ def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     task.add_done_callback(lambda _task: timer.cancel())
 
 
-def _build_context(envelope: Envelope, app: Any) -> JobContext[Any]:
-    deadline = None if envelope.timeout is None else datetime.now(UTC) + timedelta(seconds=envelope.timeout)
-    return JobContext(
+async def _find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | None:
+    """Wait for another run. A test dispatcher has already performed it, or never will."""
+    try:
+        run = await dispatcher.runs.wait(run_id, None)
+    except ResultTimeout:
+        return None
+    return RunOutcome(run.state, run.result)
+
+
+def _build_context(definition: Definition, envelope: Envelope, app: Any) -> JobContext[Any]:
+    timeout = None if definition.is_durable else envelope.timeout
+    deadline = None if timeout is None else datetime.now(UTC) + timedelta(seconds=timeout)
+    return (DurableContext if definition.is_durable else JobContext)(
         run_id=envelope.id,
         job=envelope.job,
         queue=envelope.queue,
@@ -203,6 +161,6 @@ def _build_context(envelope: Envelope, app: Any) -> JobContext[Any]:
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _backend=LocalBackend(LocalSteps(), portal_loop()),
+        _backend=LocalBackend(portal_loop()),
         _meta=codec.encode(envelope.meta),
     )

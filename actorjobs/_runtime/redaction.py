@@ -1,17 +1,36 @@
-"""Track the secret fields of each job."""
+"""Track the secret fields of each job, and redact runs and their journals."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from actorjobs._codec.redaction import Redactor, is_secret_name
+from actorjobs._jobs.payloads import no_repr_fields
+from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
 from actorjobs._store.records import WorkerInfo
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
     from actorjobs._runtime.runtime import Runtime
+
+T = TypeVar("T")
+
+MAX_SHOWN_RECORDS = 200
+"""The default number of journal entries, and of messages, to show for one run."""
+
+
+class JournalView(NamedTuple):
+    """The redacted part of a run's journal and inbox that is shown to an operator."""
+
+    steps: Sequence[StepRecord] = ()
+    messages: Sequence[MessageRecord] = ()
+    omitted_steps: int = 0
+    omitted_messages: int = 0
 
 
 class RedactorRegistry:
@@ -42,9 +61,92 @@ class RedactorRegistry:
         """Return a redactor for the run's secrets."""
         return self.for_job(run.job, run.payload, run.result, run.constructor_args)
 
+    def for_journal(self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord]) -> Redactor:
+        """Return a redactor for the secrets of a run, its journal, and its messages."""
+        fields_of = self._record_fields(run.job, steps)
+        contents = defaultdict[frozenset[str], list[Any]](list)
+        for step in steps:
+            contents[fields_of(step)].append(step.result)
+            contents[fields_of(None)].append(step.checkpoint)
+        for message in messages:
+            contents[fields_of(message)].append(message.value)
+        secrets = frozenset[str]().union(*(Redactor(names, *group).secrets for names, group in contents.items()))
+        return Redactor(self._secret_fields(run.job), run.payload, run.result, run.constructor_args, secrets=secrets)
+
     def for_job(self, job: str, *contents: Any) -> Redactor:
         """Return a redactor for the secrets in `contents`."""
         return Redactor(self._secret_fields(job), *contents)
+
+    def redact_journal(
+        self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord], limit: int = MAX_SHOWN_RECORDS
+    ) -> JournalView:
+        """Select and redact up to `limit` entries and `limit` messages.
+
+        The newest records are shown, but those that have not succeeded take precedence.
+        A secret from the payload or from any record is redacted in all of them.
+
+        Returns:
+            The records in their original order.
+        """
+        job_fields = self._secret_fields(run.job)
+        fields_of = self._record_fields(run.job, steps)
+        secrets = self.for_journal(run, steps, messages).secrets
+
+        @cache
+        def redactor(names: frozenset[str]) -> Redactor:
+            return Redactor(None if job_fields is None else names, secrets=secrets)
+
+        shared = redactor(fields_of(None))
+        shown_steps = [
+            replace(
+                step,
+                result=redactor(fields_of(step)).content(step.result),
+                checkpoint=shared.content(step.checkpoint),
+                error=step.error and shared.error(step.error),
+            )
+            for step in _select(steps, limit, lambda step: step.state is not StepState.DONE)
+        ]
+        shown_messages = [
+            replace(
+                message,
+                value=redactor(fields_of(message)).content(message.value),
+                reason=message.reason and shared.text(message.reason),
+            )
+            for message in _select(messages, limit, lambda message: message.state is not MessageState.RECEIVED)
+        ]
+        return JournalView(
+            shown_steps, shown_messages, len(steps) - len(shown_steps), len(messages) - len(shown_messages)
+        )
+
+    def _record_fields(
+        self, job: str, steps: Sequence[StepRecord]
+    ) -> Callable[[StepRecord | MessageRecord | None], frozenset[str]]:
+        """Return a function for the secret fields of a record, or of all records."""
+        message_fields = self._message_fields(job, steps)
+        # `""` marks the job's whole payload or result, not the values in its journal.
+        shared = (self._secret_fields(job) or frozenset()) - {""}
+
+        def fields_of(record: StepRecord | MessageRecord | None) -> frozenset[str]:
+            if record is None:
+                return shared
+            name = record.name if isinstance(record, MessageRecord) else record.source
+            return shared.union(record.hidden_fields, message_fields.get(name or "", ()))
+
+        return fields_of
+
+    def _message_fields(self, job: str, steps: Iterable[StepRecord]) -> dict[str, set[str]]:
+        """Return the secret fields by message name, according to the receiver's types.
+
+        A message that was sent as plain JSON has no secret fields of its own.
+        """
+        fields = defaultdict[str, set[str]](set)
+        definition = self._runtime.find(job)
+        for name, codec in definition.messages.items() if definition is not None else ():
+            fields[name].update(codec.secret_names, no_repr_fields(codec.annotation))
+        for step in steps:
+            for name in step.awaited_messages if step.source is None else (step.source,):
+                fields[name].update(step.hidden_fields)
+        return fields
 
     def _secret_fields(self, job: str) -> frozenset[str] | None:
         definition = self._runtime.find(job)
@@ -73,6 +175,12 @@ class RedactorRegistry:
         hidden = {name for job in self._jobs for name in self._secret_fields(job) or ()}
         if any(segment in hidden or is_secret_name(segment) for segment in path.split(".")):
             raise InvalidOption(f"Cannot search payload.{path} because it is a secret field.")
+
+
+def _select(records: Sequence[T], limit: int, has_priority: Callable[[T], bool]) -> list[T]:
+    """Return the last `limit` records, keeping those that have priority if possible."""
+    ranked = sorted(range(len(records)), key=lambda index: has_priority(records[index]))
+    return [records[index] for index in sorted(ranked[-limit:])]
 
 
 async def redact_runs(runtime: Runtime, runs: Iterable[Run]) -> list[Run]:

@@ -46,11 +46,11 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
-    accept_once,
     close_dispatcher,
-    dispatches_once,
     dispatching_through,
     open_dispatcher,
+    with_step_key,
+    with_step_keys,
 )
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
 from actorjobs._jobs.options.spec import EnvelopeOptions
@@ -614,14 +614,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy denied the dispatch.
             StoreUnavailable: The database is unavailable.
         """
-        pipeline = self._session.pipeline
-        if not dispatches_once():
-            return await pipeline.accept(envelope, tx)
-
-        async def accept(pending: Sequence[Envelope]) -> Sequence[Accepted]:
-            return [await pipeline.accept(pending[0], tx)]
-
-        return (await accept_once([envelope], accept, tx))[0]
+        return await self._session.pipeline.accept(with_step_key(envelope), tx)
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically.
@@ -643,8 +636,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy denied a dispatch.
             StoreUnavailable: The database is unavailable.
         """
-        pipeline = self._session.pipeline
-        return await accept_once(envelopes, lambda pending: pipeline.accept_many(pending, tx), tx)
+        return await self._session.pipeline.accept_many(with_step_keys(envelopes), tx)
 
     # Administration and introspection
 
@@ -902,6 +894,7 @@ class Runtime(DispatchMixin, Dispatcher):
         Returns:
             The run ID, and whether the run already existed.
         """
+        envelope = with_step_key(envelope)
         if tx is None:
             return self.run_sync(lambda: self.accept(envelope))
         return self._session.pipeline.accept_in([envelope], tx)[0]

@@ -42,7 +42,7 @@ from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
-from actorjobs._model.run import CancelReason, Observation, RunState
+from actorjobs._model.run import Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination, open_notifier
@@ -55,12 +55,12 @@ from actorjobs._worker.context import ContextBuilder
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
 from actorjobs._worker.idle import IdleCheck
+from actorjobs._worker.journal import JournalWriter
 from actorjobs._worker.maintenance.statistics import AttemptCounts
 from actorjobs._worker.metrics import RuntimeMetrics
 from actorjobs._worker.observers import Observers
 from actorjobs._worker.results import Results
 from actorjobs._worker.scheduler import Scheduler
-from actorjobs._worker.steps import StepWriter
 from actorjobs._worker.worker import Worker
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -101,7 +101,7 @@ class _LocalCancelSubscriber(Subscriber):
 
     def changed(self, change: Observation) -> None:
         if change.event == "cancel_requested" and change.run_id is not None:
-            self._executor.cancel(change.run_id, CancelReason.CANCELED)
+            self._executor.request_cancel(change.run_id, force=change.detail.get("force", False))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,7 +235,7 @@ class RuntimeSession:
         resolver.start()
         closing.push_async_callback(resolver.stop)
         self._writer = GroupCommitWriter(services)
-        self._step_writer = StepWriter(store, self._writer)
+        self._journal_writer = JournalWriter(store, self._writer, resolver)
         closing.push_async_callback(self._writer.stop)
         metrics = None if self._metering is None else self._metering.runs
         self.pipeline = DispatchPipeline(
@@ -251,7 +251,7 @@ class RuntimeSession:
             services,
             audit,
             accept=partial(self.pipeline.accept, is_replay=True),
-            send=self._step_writer.messages.put,
+            send=self._journal_writer.messages.put,
             results=results,
             resolver=self._resolver,
         )
@@ -364,7 +364,7 @@ class RuntimeSession:
             app=self.app,
             dispatcher=self._dispatcher,
             save_update=self._writer.progress_updates.put,
-            step_writer=self._step_writer,
+            journal_writer=self._journal_writer,
         )
         return Executor(
             self.services,

@@ -10,6 +10,7 @@ from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.dispatch import DispatchPipeline, annotate_uncertain_dispatch
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.dispatch.routing import with_step_keys
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination
@@ -58,6 +59,7 @@ class SyncClient:
 
     def accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         """Store envelopes atomically, in this thread's transaction or else a new one."""
+        envelopes = with_step_keys(envelopes)
         try:
             results = self._database.write_sync(lambda connection: self._pipeline.accept_in(envelopes, connection))
         except StoreUnavailable as error:

@@ -14,7 +14,7 @@ from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import attempts, dependencies, events, runs, steps
+from actorjobs._store.schema.tables import attempts, dependencies, events, messages, runs, steps, waits
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
@@ -203,12 +203,13 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
 
 
 def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
-    """Delete runs with their dependencies, steps, attempts and events.
+    """Delete runs with their dependencies, journals, messages, attempts and events.
 
     Every deletion of a run must go through this function.
     """
+    details = (steps.c.run_id, waits.c.run_id, messages.c.recipient_id, attempts.c.run_id, events.c.run_id)
     for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-        for column in (dependencies.c.dependent_id, steps.c.run_id, attempts.c.run_id, events.c.run_id, runs.c.id):
+        for column in (dependencies.c.dependent_id, *details, runs.c.id):
             connection.execute(delete(column.table).where(among(column, ids[start : start + 5000])))
 
 

@@ -399,8 +399,8 @@ class PollResult:
         limited: The queues that contain partitioned runs.
         queues: The operator settings, by queue.
         limits: The operator overrides, by limit key.
-        cancel: The cancellation reason for each of this worker's runs that must be
-            canceled, by run ID.
+        cancel: Whether the cancellation is forced, for each of this worker's runs that
+            must be canceled, by run ID.
         sweeps: The maintenance tasks that have work to do: `expiry`, `dependencies`,
             `schedules`, `reconcile`, and `rescue` if there are other workers.
         is_dead: Whether another worker has declared this worker dead.
@@ -410,7 +410,7 @@ class PollResult:
     limited: set[str]
     queues: dict[str, QueueInfo]
     limits: dict[str, Rule]
-    cancel: dict[str, str | None]
+    cancel: dict[str, bool]
     sweeps: set[str]
     is_dead: bool
 

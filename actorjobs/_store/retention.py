@@ -30,7 +30,8 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.search.statistics import purge_statistics
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs._store.workflows.batches import purge_batches
-from actorjobs._store.workflows.graph import is_active_parent
+from actorjobs._store.workflows.graph import is_active_parent, is_awaited
+from actorjobs._store.workflows.inbox import purge_messages
 from actorjobs.errors import StorePermissionDenied
 
 DEAD_WORKER_RETENTION = timedelta(days=1)
@@ -117,6 +118,7 @@ class Retention(Repository):
                     find_old_audit_entries(connection, self._context.namespace, now - AUDIT_RETENTION)
                 )
                 purge_keys(connection, self._context.namespace, now)
+                purge_messages(connection, self._context.namespace, now)
             if progress.retention is None:
                 batch_retention = {state: keep.get(run_state) for state, run_state in _RUN_STATE_FOR_BATCH.items()}
                 cutoffs = {
@@ -183,7 +185,8 @@ class Retention(Repository):
             has_retention,
             awaited.is_(None),
         )
-        query = select(runs.c.id, runs.c.finished_at).where(*conditions, ~is_active_parent(runs.c.parent), *in_range)
+        query = select(runs.c.id, runs.c.finished_at).where(*conditions, *in_range)
+        query = query.where(~is_active_parent(runs.c.parent, runs.c.inserted_at), ~is_awaited(runs.c.id))
         query = query.order_by(runs.c.retention, runs.c.finished_at).with_for_update(skip_locked=True)
         return self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -18,7 +18,7 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._jobs import Schedule
 from actorjobs._jobs.declare.schedule import envelope_for_tick
 from actorjobs._jobs.partitions import limit_key
-from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
@@ -323,15 +323,11 @@ class ScheduleStore(Repository):
     def _cancel(self, connection: Connection, run_ids: Sequence[str], now: datetime) -> list[RunSummary]:
         if not run_ids:
             return []
-        query = select(*(runs.c[name] for name in SUMMARY_COLUMNS)).where(runs.c.id.in_(run_ids)).order_by(runs.c.id)
+        columns = runs.c[*SUMMARY_COLUMNS, "available_at"]
+        query = select(*columns).where(runs.c.id.in_(run_ids)).order_by(runs.c.id)
         rows = connection.execute(query.with_for_update()).mappings().all()
-        changed = [
-            row_to_summary(row)
-            for row in changes.cancel(connection, rows, now, "superseded by the schedule's next run", None)
-        ]
-        return [
-            replace(summary, state=RunState.CANCELED) if summary.state in WAITING else summary for summary in changed
-        ]
+        changed = changes.cancel(connection, rows, now, "superseded by the schedule's next run", None)
+        return [row_to_summary(row) for row in changed]
 
     @reads
     def list(self, connection: Connection) -> Sequence[ScheduleInfo]:

@@ -43,7 +43,8 @@ from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.admission import Admission
 from actorjobs._store.workflows.batches import BatchStore
 from actorjobs._store.workflows.dependencies import DependencyStore
-from actorjobs._store.workflows.steps import EarlyMessages, Steps
+from actorjobs._store.workflows.inbox import Inbox
+from actorjobs._store.workflows.journal import JournalStore, SuspensionHook
 from actorjobs._store.workflows.uniqueness import yield_to_newer_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption
@@ -86,14 +87,15 @@ class Store:
             context,
             user_transactions,
             claimer=PartitionClaimer(context, key_locks),
-            hooks=[BreakerHook(context, key_locks), EarlyMessages(context)],
+            hooks=[BreakerHook(context, key_locks), SuspensionHook(context)],
             resolve_conflict=yield_to_newer_run,
         )
         self.workers = Workers(context)
         self.queues = QueueStore(context)
         self.depth = DepthStore(context)
         self.runs = RunStore(context)
-        self.steps = Steps(context, user_transactions)
+        self.journal = JournalStore(context, user_transactions)
+        self.inbox = Inbox(context, user_transactions)
         self.retention = Retention(context)
         self.schedules = ScheduleStore(context, self.dispatches)
         self.dependencies = DependencyStore(context)

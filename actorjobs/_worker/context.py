@@ -13,20 +13,22 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.durable.context import DurableContext, attach_journal
+from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import CancelReason, RunState, parse_batch_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
-from actorjobs._worker.steps import StepWriter, StoredSteps
+from actorjobs._worker.journal import JournalWriter, StoredJournal
 from actorjobs.errors import ActorJobsError, LeaseLost
 
 logger = logging.getLogger("actorjobs.worker")
 
 
 class ContextBuilder:
-    """The engine's `ContextFactory`, which adds batches, steps, and checkpoints."""
+    """The engine's `ContextFactory`, which adds batches, journals, and checkpoints."""
 
     def __init__(
         self,
@@ -35,13 +37,13 @@ class ContextBuilder:
         app: Any,
         dispatcher: BatchDispatcher,
         save_update: Callable[[ProgressUpdate], Awaitable[bool]],
-        step_writer: StepWriter,
+        journal_writer: JournalWriter,
     ) -> None:
         self._services = services
         self._app = app
         self._dispatcher = dispatcher
         self._save_update = save_update
-        self._step_writer = step_writer
+        self._journal_writer = journal_writer
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
@@ -52,9 +54,8 @@ class ContextBuilder:
             definition=definition,
             loop=self._loop,
             save_update=self._save_update,
-            step_writer=self._step_writer,
         )
-        return JobContext(
+        ctx = (DurableContext if definition.is_durable else JobContext)(
             run_id=claim.run_id,
             job=claim.job,
             queue=claim.queue,
@@ -65,18 +66,37 @@ class ContextBuilder:
             traceparent=attempt.traceparent,
             deadline=attempt.deadline,
             app=self._app,
-            batch=await self._load_batch(claim) if claim.batch or claim.replay_of else None,
+            batch=await self._load_batch(claim, definition) if claim.batch or claim.replay_of else None,
             _idempotency_key=claim.deduplication_key or claim.run_id,
             _backend=backend,
             _meta=claim.meta,
             _checkpoint=claim.checkpoint,
             _actor=attempt.slot.actor,
-            _messages=definition.messages,
         )
+        if isinstance(ctx, DurableContext):
+            self._add_journal(ctx, attempt, definition)
+        return ctx
 
-    async def _load_batch(self, claim: Claim) -> Batch | None:
+    def _add_journal(self, ctx: DurableContext[Any], attempt: RunningAttempt, definition: Definition) -> None:
+        claim = attempt.claim
+        options = JournalOptions(
+            definition=definition,
+            retry=definition.retry
+            if claim.retry is None
+            else definition.retry.overridden_by(codec.decode(claim.retry)),
+            timeout=definition.timeout if claim.timeout is None else claim.timeout,
+            inserted_at=claim.inserted_at,
+            is_new=claim.attempt == 1 and claim.replay_of is None,
+            payload=claim.payload,
+            constructor_args=claim.constructor_args,
+        )
+        backend = StoredJournal(attempt, self._services, self._journal_writer)
+        backend.journal = self._journal_writer.journals[claim.run_id] = attach_journal(ctx, backend, options)
+
+    async def _load_batch(self, claim: Claim, definition: Definition) -> Batch | None:
         if claim.batch is not None:
-            is_repeated = claim.attempt > 1 or claim.replay_of is not None
+            # A durable handler's dispatches have keys, so they need no matching against earlier attempts.
+            is_repeated = (claim.attempt > 1 or claim.replay_of is not None) and not definition.is_durable
             return Batch(parse_batch_id(claim.batch), self._dispatcher, resumed=is_repeated)
         # This replay is not in a batch, but its handler may read the original run's batch.
         with suppress(ActorJobsError):
@@ -89,14 +109,13 @@ class ContextBuilder:
 
 @frozen
 class StoreBackend:
-    """The backend for an attempt's fenced writes: progress, checkpoints, and steps."""
+    """The backend for an attempt's fenced writes: progress and checkpoints."""
 
     services: Services
     attempt: RunningAttempt
     definition: Definition
     loop: asyncio.AbstractEventLoop
     save_update: Callable[[ProgressUpdate], Awaitable[bool]]
-    step_writer: StepWriter
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
         await self._save(
@@ -112,9 +131,6 @@ class StoreBackend:
             raise LeaseLost(
                 f"Run {settlement.claim.run_id} is now owned by another worker. Do not commit the transaction."
             )
-
-    def steps(self) -> StoredSteps:
-        return StoredSteps(self.attempt, self.services, self.step_writer)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import GroupCommitWriter
-from actorjobs._jobs.context import ContextInternals
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.worker import Worker
 
@@ -95,5 +95,10 @@ class IdleCheck:
 
     def _stall_timeout(self) -> float:
         running = self._worker.executor.running.values()
-        in_threads = (not attempt.is_on_loop or ContextInternals(attempt.ctx).has_busy_threads for attempt in running)
-        return BUSY_SECONDS if any(in_threads) else STALLED_SECONDS
+        return BUSY_SECONDS if any(map(_is_computing, running)) else STALLED_SECONDS
+
+
+def _is_computing(attempt: RunningAttempt) -> bool:
+    """Return `True` if the handler may be running in a thread or child process."""
+    supervisor = attempt.supervisor
+    return not attempt.is_on_loop if supervisor is None else supervisor.has_busy_threads

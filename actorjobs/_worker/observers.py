@@ -16,11 +16,11 @@ from functools import partial
 from typing import Any, Final
 
 from actorjobs._engine.events import Dispatched, Subscriber
-from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._jobs.middleware import Observer
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Envelope, Observation, RunState
 from actorjobs._support.clock import Clock
+from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import start_task
 
 logger = logging.getLogger("actorjobs.observers")

@@ -10,12 +10,19 @@ from typing import Any, TypedDict, TypeVar, overload
 from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.context import C, JobContext
+from actorjobs._jobs.context import C, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
+from actorjobs._jobs.dispatch.routing import with_step_key
+from actorjobs._jobs.durable.context import DurableContext, attach_journal
+from actorjobs._jobs.durable.journal import JournalOptions
+from actorjobs._jobs.durable.values import message_codec
 from actorjobs._jobs.options.queue import Actor
-from actorjobs._model.run import Accepted, CancelReason, Envelope, StepRecord, new_id, new_traceparent
-from actorjobs._runtime.inline import LocalBackend, LocalSteps
+from actorjobs._model.journal import StepState
+from actorjobs._model.retry import Retry
+from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
+from actorjobs._runtime.inline import LocalBackend
+from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
 
 AppT = TypeVar("AppT")
 R = TypeVar("R")
@@ -65,17 +72,18 @@ class FakeFields(TypedDict, total=False):
     results: Mapping[str, Sequence[Any]]
 
 
-class FakeContext(JobContext[C]):
-    """A `JobContext` that records the handler's calls and skips its sleeps.
+class FakeContext(DurableContext[C]):
+    """A context that records the handler's calls and skips its sleeps and backoffs.
 
-    Create it with `fake_context()`.
+    Create it with `fake_context()`. It works for plain and durable handlers. Calling a
+    durable job again with the same context resumes from the recorded steps.
 
     Attributes:
         dispatches: The envelopes that the handler dispatched through the context, in
             order.
     """
 
-    __slots__ = ("_local_backend", "_results", "dispatches")
+    __slots__ = ("_keys", "_local_backend", "_outcomes", "_results", "dispatches")
 
     def __init__(self, app: C, fields: FakeFields) -> None:
         unknown = set(fields) - set(FakeFields.__annotations__)
@@ -83,7 +91,7 @@ class FakeContext(JobContext[C]):
             raise TypeError(f"fake_context() got unexpected keyword arguments: {', '.join(sorted(unknown))}.")
         state = fields.get("state")
         run_id = fields.get("run_id") or new_id()
-        self._local_backend = LocalBackend(LocalSteps(fields.get("messages")))
+        self._local_backend = LocalBackend()
         super().__init__(
             run_id=run_id,
             job=fields.get("job", "fake:job"),
@@ -104,6 +112,10 @@ class FakeContext(JobContext[C]):
             _checkpoint=codec.encode(state, what="state", limit=codec.LIMITS.checkpoint) if state else None,
         )
         self.dispatches: list[Envelope] = []
+        self._keys: dict[str, str] = {}
+        self._outcomes: dict[str, RunOutcome] = {}
+        backend = MemoryJournal(self._find_outcome, fields.get("messages", {}))
+        attach_journal(self, backend, JournalOptions(None, Retry(self.max_attempts)))
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
 
     @property
@@ -122,20 +134,31 @@ class FakeContext(JobContext[C]):
         return self._local_backend.completions
 
     @property
-    def steps_done(self) -> Mapping[str, StepRecord]:
-        """The records of the handler's steps, sleeps, and messages, by name."""
-        return self._local_backend.steps().done
+    def steps_done(self) -> Mapping[str, Any]:
+        """The JSON result of each step, sleep, and wait that has returned, by name."""
+        entries = self._journal.entries.values()
+        return {entry.name: codec.decode(entry.result or "null") for entry in entries if entry.state == StepState.DONE}
+
+    def cancel(self) -> None:
+        """Cancel the run, so that each branch of a durable handler gets `RunCanceled`.
+
+        Call it from a step, or before the handler, to test the handler's compensation.
+        """
+        self._journal.notify(Signal.CANCEL)
 
     async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
-        [accepted] = await self._attempt_steps.accept([request.envelope], self._accept, None)
-        return RunHandle(accepted.run_id, job=request.envelope.job, decode=request.decode, existing=accepted.existing)
-
-    async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        self.dispatches += envelopes
-        for envelope in envelopes:
+        envelope = with_step_key(request.envelope)
+        run_id = self._keys.setdefault(f"{envelope.job}/{envelope.idempotency_key or envelope.id}", envelope.id)
+        if run_id == envelope.id:
+            self.dispatches.append(envelope)
             for result in islice(self._results.get(envelope.job, iter(())), 1):
-                self._local_backend.steps().report_success(envelope.id, result)
-        return [Accepted(run_id=envelope.id, existing=False) for envelope in envelopes]
+                self._outcomes[run_id] = RunOutcome(
+                    RunState.SUCCEEDED, message_codec(result.__class__).encode(result)[0]
+                )
+        return RunHandle(run_id, job=envelope.job, decode=request.decode, existing=run_id != envelope.id)
+
+    async def _find_outcome(self, run_id: str) -> RunOutcome | None:
+        return self._outcomes.get(run_id)
 
 
 @overload

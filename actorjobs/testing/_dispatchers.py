@@ -16,7 +16,8 @@ from actorjobs._codec import decode, encode, truncate_error
 from actorjobs._jobs import Definition, RunHandle, build_request, get_definition
 from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin
-from actorjobs._jobs.dispatch.routing import dispatching_through
+from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
+from actorjobs._jobs.durable.journal import next_payload
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline import perform_inline
@@ -24,7 +25,18 @@ from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.workflows.dependencies import merge_result
 from actorjobs._support.text import plural
 from actorjobs._tasks import run_in_new_loop
-from actorjobs.errors import Cancel, IdempotencyConflict, InvalidOption, ResultTimeout, RetryLater, RunNotFound, Snooze
+from actorjobs.errors import (
+    Cancel,
+    ContinueAsNew,
+    IdempotencyConflict,
+    InvalidOption,
+    NotDurable,
+    ResultTimeout,
+    RetryLater,
+    RunCanceled,
+    RunNotFound,
+    Snooze,
+)
 
 OnError = Callable[[BaseException, str], None]
 """A callback that receives a handler's exception and the job name."""
@@ -81,6 +93,7 @@ class BaseDispatcher(DispatchMixin):
             IdempotencyConflict: The idempotency key was reused with a different
                 payload.
         """
+        envelope = with_step_key(envelope)
         existing = self._deduplicate(envelope)
         if existing is None:
             await self._process(envelope)
@@ -190,12 +203,16 @@ class BaseDispatcher(DispatchMixin):
         if run.finished_at is not None:
             yield HistoryEntry(at=run.finished_at, event=run.state, state=run.state, attempt=run.attempt)
 
-    async def cancel(self, run_id: str, *, reason: str | None = None) -> Run:
+    async def cancel(
+        self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
+    ) -> Run:
         """Cancel a run unless it has already finished.
 
         Args:
             run_id: The ID of the run.
             reason: The reason to record.
+            children: Whether to also cancel the runs that it has dispatched.
+            force: Ignored, because no handler is left to compensate.
 
         Returns:
             The run in its resulting state.
@@ -207,6 +224,8 @@ class BaseDispatcher(DispatchMixin):
         if run.finished_at is None:
             run = replace(run, state=RunState.CANCELED, canceled_at=datetime.now(UTC), reason=reason)
             self._runs[run_id] = run
+        for child in [other for other in self._runs.values() if other.parent == run_id] if children else ():
+            await self.cancel(child.id, reason=reason, children=True)
         return run
 
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
@@ -232,8 +251,9 @@ class InlineDispatcher(BaseDispatcher):
     """A dispatcher that performs each run immediately in the calling process.
 
     It needs no database or worker. It ignores delays and never retries, so a run that
-    raises `RetryLater` or `Snooze` stays in a waiting state. To test retries, delays,
-    or batches, use `JobHarness`.
+    raises `RetryLater`, `Snooze`, or `ContinueAsNew` stays in a waiting state. Durable
+    steps are retried, and their sleeps and backoffs are skipped. To test retries,
+    delays, messages, or batches, use `JobHarness`.
 
     Example:
         ```python
@@ -278,10 +298,13 @@ class InlineDispatcher(BaseDispatcher):
             waiting = _attempted_run(envelope, RunState.RETRYING, error=retry)
             due = waiting.inserted_at + timedelta(seconds=retry.delay)
             self._runs[envelope.id] = replace(waiting, available_at=due, failed_at=None)
-        except Cancel as canceled:
+        except ContinueAsNew as request:
+            continued = _waiting_run(envelope.model_copy(update={"payload": next_payload(definition, request)}), wait=0)
+            self._runs[envelope.id] = replace(continued, generation=2)
+        except (Cancel, RunCanceled) as canceled:
             canceled_run = replace(_waiting_run(envelope), state=RunState.CANCELED, canceled_at=datetime.now(UTC))
             self._runs[envelope.id] = replace(canceled_run, attempt=1, reason=canceled.reason)
-        except Exception as error:
+        except (Exception, NotDurable) as error:
             self._runs[envelope.id] = _attempted_run(envelope, RunState.DEAD_LETTERED, error=error)
             if self._on_error is None:
                 raise
@@ -305,6 +328,7 @@ class InlineDispatcher(BaseDispatcher):
             IdempotencyConflict: The idempotency key was reused with a different
                 payload.
         """
+        envelope = with_step_key(envelope)
         return run_in_new_loop(lambda: self.accept(envelope, tx=tx))
 
     def _find_definition(self, envelope: Envelope) -> Definition:
@@ -379,6 +403,7 @@ class RecordingDispatcher(BaseDispatcher):
             IdempotencyConflict: The idempotency key was reused with a different
                 payload.
         """
+        envelope = with_step_key(envelope)
         existing = self._deduplicate(envelope)
         if existing is None:
             self._record(envelope)

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from actorjobs._admin.audit import describe_criteria
 from actorjobs._admin.filters import parse_time, resolve_filter
+from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runs
@@ -86,14 +87,6 @@ def _bind_action(runs: Runs, action: str, *, by: str, reason: str | None, run_at
     return functions[action]
 
 
-async def send_message(ctx: RequestContext, name: str, value: Any, *, key: str | None = None) -> Run:
-    """Send a message to the run named in the URL, and return the run."""
-    require(ctx.user, "dispatch")
-    run = await ctx.data.run(ctx.request.path_params["id"])
-    await ctx.runtime.runs.send(run.id, name, value, key=key)
-    return run
-
-
 async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
     """Replay a run with an edited payload, and return the ID of the new run."""
     # An invalid payload is audited too, because the error can depend on the run's
@@ -106,10 +99,45 @@ async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[]
         raise type(error)(redactor.text(str(error))) from None
 
 
-async def apply_action(ctx: RequestContext, action: str, run: Run, *, reason: str | None, at: str | None) -> object:
-    """Apply an action to one run. A replay returns the ID of the new run."""
+async def apply_action(
+    ctx: RequestContext,
+    action: str,
+    run: Run,
+    *,
+    reason: str | None,
+    at: str | None,
+    children: bool = False,
+    force: bool = False,
+) -> object:
+    """Apply an action to one run.
+
+    Returns:
+        The ID of the new run, if the action is a replay.
+
+    Raises:
+        InvalidOption: `children` or `force` is set, and the action is not `cancel`.
+    """
+    if action == "cancel":
+        if children:
+            await _check_descendants(ctx, run)
+        return await ctx.runtime.runs.cancel(run.id, reason=reason, by=ctx.user.name, children=children, force=force)
+    if children or force:
+        raise InvalidOption(f"children and force apply only to cancel, not to {action}.")
     apply = _bind_action(ctx.runtime.runs, action, by=ctx.user.name, reason=reason, run_at=parse_due_time(at))
     return await apply(run.id)
+
+
+async def _check_descendants(ctx: RequestContext, run: Run) -> None:
+    """Raise `PolicyDenied` if an unfinished descendant is outside the user's scope."""
+    scope = ctx.user.scope
+    if scope.is_unrestricted:
+        return
+    runs = ctx.runtime.store.runs
+    ids = await runs.list_unfinished_descendants(run.id)
+    for start in range(0, len(ids), MAX_PAGE_SIZE):
+        group = await runs.get_each(ids[start : start + MAX_PAGE_SIZE])
+        if any(isinstance(child, Run) and not scope.contains(child) for child in group):
+            raise scope.denied_error()
 
 
 def parse_due_time(text: str | None) -> datetime | None:

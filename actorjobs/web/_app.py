@@ -45,7 +45,19 @@ from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._http import TooLarge, form_value, http_status, read_form, safe_redirect_path
 from actorjobs.web._live_updates import ChangeFeed
-from actorjobs.web._pages import audit, batches, errors, jobs, limits, overview, queues, runs, schedules, workers
+from actorjobs.web._pages import (
+    audit,
+    batches,
+    errors,
+    jobs,
+    limits,
+    messages,
+    overview,
+    queues,
+    runs,
+    schedules,
+    workers,
+)
 from actorjobs.web._render import formatting
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import format_term
@@ -83,7 +95,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/operations/{id}/stop": (runs.stop_operation, ["POST"]),
     "/runs/{id}": (runs.show_run, ["GET"]),
     "/runs/{id}/edit": (runs.edit_and_replay, ["GET", "POST"]),
-    "/runs/{id}/messages": (runs.send_message, ["POST"]),
+    "/runs/{id}/messages": (messages.send_message, ["POST"]),
     "/runs/{id}/reveal": (runs.reveal_secrets, ["POST"]),
     "/runs/{id}/{action}": (runs.update_run, ["POST"]),
     "/errors": (errors.list_error_groups, ["GET"]),

@@ -15,7 +15,7 @@ async def issue_refund(sessions: Sessions, order_id: int) -> int:
 
 
 @aj.job("orders:refund", messages={"approval": bool})
-async def refund(ctx: aj.JobContext[Sessions], order_id: int) -> str:
+async def refund(ctx: aj.DurableContext[Sessions], order_id: int) -> str:
     """Refund an order after the returned item passes inspection."""
     if not await ctx.wait_for("approval", bool, timeout=timedelta(days=14)):
         return "not refunded"

@@ -41,10 +41,10 @@ async def test_charge_fails_after_long_outage(shop, monkeypatch):
 
 
 async def test_refund_waits_for_approval(shop):
-    run = await refund.dispatch(7)
+    run = await refund.options(idempotency_key="order-7").dispatch(7)
     await shop.advance(days=3)
     assert (await run.run()).state == "scheduled"
-    await shop.runtime.runs.send(run.id, "approval", False)
+    await shop.runtime.runs.send(refund.key("order-7"), "approval", False)
     await shop.advance(seconds=1)
     assert (await run.run()).result == "not refunded"
 

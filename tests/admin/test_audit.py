@@ -17,7 +17,7 @@ EMAIL = "ada@example.org"
 
 
 @aj.job("audit:mail", queue="emails", limits=[aj.Concurrency(5, by="email")])
-async def mail(email: str) -> None: ...
+async def mail(ctx: aj.DurableContext, email: str) -> None: ...
 
 
 async def audit_entries(runtime: aj.Runtime) -> list[tuple[str, str]]:

@@ -200,10 +200,10 @@ async def test_skips_runs_that_change_concurrently(make_runtime: MakeRuntime) ->
             ids = await dispatch_runs(runtime, 10)
         cancel_many = runtime.store.runs.cancel_many
 
-        async def delete_first_then_cancel(run_ids: Sequence[str], *args: Any) -> Any:
+        async def delete_first_then_cancel(run_ids: Sequence[str], *args: Any, **kwargs: Any) -> Any:
             await other.runs.cancel(run_ids[0])
             await other.runs.delete(run_ids[0])
-            return await cancel_many(run_ids, *args)
+            return await cancel_many(run_ids, *args, **kwargs)
 
         runtime.store.runs.cancel_many = delete_first_then_cancel  # type: ignore[method-assign]
         result = await runtime.runs.cancel_many(job="test:many")

@@ -197,28 +197,78 @@ async def return_number() -> int:
     return 7
 
 
-async def test_check_pending_reports_incompatible_recorded_steps(make_runtime: MakeRuntime) -> None:
-    @aj.job("test:pay", queue="waiting")
-    async def older(ctx: aj.JobContext) -> None:
+@aj.job("test:pay")
+async def pay(ctx: aj.DurableContext) -> None:
+    with ctx.scope("order/7"):
         await ctx.step("charge", return_text)
-        await ctx.wait_for("approval", str)
+    await ctx.step("ship 7", return_text)
+    await ctx.step("log", lambda: None)
+    await ctx.now("paid at")
+    await ctx.wait_for(await ctx.dispatch("child", wait, Work()))
+    await ctx.wait_for("never sent", str, timeout=0)
+    await ctx.wait_any("reply", ("approval", str), "refusal")
+    await ctx.sleep("pause", 86400)
 
-    @aj.job("test:pay", queue="waiting")
-    async def newer(ctx: aj.JobContext) -> None:
-        await ctx.step("charge", return_number)
-        await ctx.step("log", lambda: None)
 
-    async with make_runtime(older) as runtime:
-        run = await older.dispatch()
-        async with asyncio.timeout(60):
-            while len(await runtime.runs.steps(run.id)) < 2:
-                await asyncio.sleep(0.01)
-        assert (await runtime.check_pending()).incompatible == ()
-    async with make_runtime(newer).client() as runtime:
-        [group] = (await runtime.check_pending()).incompatible
-        assert (group.job, group.runs) == ("test:pay", 1)
-        assert "charge" in group.reason
+async def changed_scoped_step(ctx: aj.DurableContext) -> None:
+    await ctx.options(timeout=1).step("charge", return_number)
+
+
+async def changed_pattern(ctx: aj.DurableContext) -> None:
+    await ctx.step(f"ship {ctx.attempt}", return_number)
+
+
+async def changed_from_none(ctx: aj.DurableContext) -> None:
+    await ctx.step("log", return_number)
+
+
+async def changed_to_now(ctx: aj.DurableContext) -> None:
+    await ctx.now("charge")
+
+
+async def changed_message(ctx: aj.DurableContext) -> None:
+    await ctx.wait_any("reply", ("approval", int))
+
+
+async def changed_in_helper(ctx: aj.DurableContext) -> None:
+    await changed_message(ctx)
+
+
+async def no_longer_durable(ctx: aj.JobContext) -> None: ...
+
+
+async def mostly_removed(ctx: aj.DurableContext) -> None:
+    await ctx.step("charge", return_text)
+    await ctx.step("log", ctx.app.log)
+    await ctx.wait_for("never sent", int)
+
+
+async def test_check_pending_compares_the_journal_with_the_code(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock
+) -> None:
+    async with make_runtime(pay, wait, clock=clock) as runtime:
+        run = await pay.dispatch()
+        await runtime.runs.send(run.id, "approval", "secret")
+        await clock.advance(minutes=1)
+        assert (await runtime.runs.steps(run.id))[-1].name == "sleep(pause)"
+        report = await runtime.check_pending()
+        assert (report.checked, report.incompatible, report.unchecked) == (1, (), {})
+    for handler, subject in {
+        changed_scoped_step: "order/7/charge",
+        changed_pattern: "ship 7",
+        changed_from_none: "log",
+        changed_to_now: "order/7/charge",
+        changed_message: "wait_any(reply)",
+        changed_in_helper: "wait_any(reply)",
+        no_longer_durable: "not durable",
+    }.items():
+        async with make_runtime(aj.job("test:pay")(handler)).client() as runtime:
+            [group] = (await runtime.check_pending()).incompatible
+        assert (group.job, group.examples, group.reason.partition(":")[0]) == ("test:pay", (run.id,), subject)
         assert "secret" not in group.reason
+    async with make_runtime(aj.job("test:pay")(mostly_removed)).client() as runtime:
+        report = await runtime.check_pending()
+    assert (report.incompatible, report.unchecked) == ((), {"test:pay": ["approval", "log", "paid at", "ship 7"]})
 
 
 async def test_check_pending_reports_incompatible_payloads(make_runtime: MakeRuntime) -> None:

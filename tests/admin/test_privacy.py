@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncGenerator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -51,10 +51,6 @@ async def note(text: str = "") -> None:
 @aj.job("privacy:leak", retry=aj.Retry(attempts=1))
 async def leak(ctx: aj.JobContext, into: str) -> str | None:
     """Leak Ada's email into a column, although the payload does not contain it."""
-
-    async def look_up() -> str:
-        return ADA
-
     match into:
         case "attempts.error":
             raise ValueError(f"no mailbox:\n{ADA.upper()}.")
@@ -65,11 +61,36 @@ async def leak(ctx: aj.JobContext, into: str) -> str | None:
             await ctx.progress(0.5, f"at {ADA}")
             await ctx.checkpoint(done=1)
             raise ValueError
-        case "steps.result":
-            await ctx.step("look up", look_up)
-            raise ValueError
         case _:
             return ADA
+
+
+@aj.job("privacy:journal", retry=aj.Retry(attempts=1))
+async def leak_durably(ctx: aj.DurableContext, into: str = "") -> None:
+    """Leak Ada's email into a column of the journal, then wait."""
+
+    async def look_up() -> str:
+        if into == "steps.checkpoint":
+            await ctx.checkpoint(last=ADA)
+            raise aj.Snooze(86400)
+        if into == "steps.error":
+            raise ValueError(f"No mailbox for {ADA}.")
+        return ADA if into == "steps.result" else ""
+
+    with ctx.scope(ADA if into == "steps.name" else "someone"), suppress(aj.StepFailed):
+        await ctx.step("look up", look_up)
+    await ctx.wait_any("reply", f"from-{ADA}" if into == "waits.source" else "other")
+
+
+@aj.job("privacy:parent")
+async def await_child(ctx: aj.DurableContext, delay: float) -> str:
+    child = await ctx.dispatch("mail", mail.options(delay=delay), email=ADA)
+    try:
+        street = await ctx.wait_for(child)
+    except aj.RunFailed as error:
+        return error.state
+    await ctx.sleep("pause", 3600)
+    return street
 
 
 @aj.job("privacy:invite")
@@ -111,7 +132,7 @@ async def forget(email: str) -> bool:
 
 @aj.job("privacy:await")
 async def await_other(ctx: aj.JobContext, run_id: str) -> str:
-    await ctx.step("begin", lambda: None)
+    await ctx.progress(0.5)
     try:
         await runtimes[0].runs.handle(run_id, "privacy:mail").result()
     except aj.ActorJobsError as error:
@@ -119,7 +140,20 @@ async def await_other(ctx: aj.JobContext, run_id: str) -> str:
     return "no error"
 
 
-JOBS = (mail, note, leak, invite, gather, hang, ignore_cancellation, start, forget, await_other)
+JOBS = (
+    mail,
+    note,
+    leak,
+    leak_durably,
+    await_child,
+    invite,
+    gather,
+    hang,
+    ignore_cancellation,
+    start,
+    forget,
+    await_other,
+)
 
 
 @pytest.fixture
@@ -153,15 +187,21 @@ def runs_in(data: PersonalData) -> dict[str, tuple[str, ...]]:
 async def create_personal_data(runtime: aj.Runtime) -> dict[str, str]:
     """Store Ada's email in every searched column. Return the column per run ID."""
     later = note.options(delay=3600)
-    runs = {name: await leak.dispatch(into=name) for name in ("result", "checkpoint", "progress", "steps.result")}
+    runs = {name: await leak.dispatch(into=name) for name in ("result", "checkpoint", "progress")}
+    for name in ("steps.name", "steps.result", "steps.error", "steps.checkpoint", "waits.source"):
+        runs[name] = await leak_durably.dispatch(into=name)
     runs["attempts.error"] = await leak.dispatch(into="attempts.error")
     runs["payload"] = await mail.dispatch(email=ADA)
     runs["idempotency_key"] = await later.options(idempotency_key=f"welcome-{ADA}").dispatch()
     runs["tags"] = await later.options(tags=[f"to:{ADA}"]).dispatch()
     runs["meta"] = await later.options(meta={"link": "https://shop.test/?to=ada%40example.com"}).dispatch()
-    runs["steps.key"] = await later.dispatch()
     runs["events.detail"] = await later.dispatch()
-    await runtime.runs.send(runs["steps.key"].id, "approval", key=ADA)
+    for name, message in {"name": f"from-{ADA}", "value": {"email": ADA}, "key": f"reply-{ADA}"}.items():
+        runs[f"messages.{name}"] = run = await leak_durably.dispatch()
+        arguments: dict[str, Any] = {"name": "approval", "value": None, name: message}
+        await runtime.runs.send(run.id, arguments.pop("name"), arguments.pop("value"), **arguments)
+    await runtime.runs.send(leak_durably.key(f"signup-{ADA}"), "approval")
+    await runtime.runs.send(leak_durably.key("order-7"), "approval", {"email": ADA})
     await runtime.runs.cancel(runs["events.detail"].id, reason=f"{ADA} has called")
     then = [note.envelope(text=ADA), note.envelope(text="done")]
     async with runtime.batch("export", key=f"export-{ADA}", then=then) as batch:
@@ -182,6 +222,7 @@ async def assert_erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -
         ]
         others.append(await note.options(delay=3600).dispatch())
         await runtime.runs.cancel(others[-1].id, by=ADA)
+        await runtime.runs.send(leak_durably.key("order-7"), "approval", {"email": "kept@example.com"})
         subject_runs = await create_personal_data(runtime)
         preview = await runtime.privacy.erase(WHERE)
         assert runs_in(preview).keys() == subject_runs.keys()
@@ -205,6 +246,7 @@ async def assert_erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -
             f"'{ADA}', 'code', 'cancel'", ""
         )  # Entries in which she is the operator are kept.
         assert "ada%40" not in remaining
+        assert "kept@example.com" in remaining
         for run in others:
             await runtime.runs.get(run.id)
         [entry] = [item for item in await runtime.store.audit.list(100) if item.action == "privacy erase"]
@@ -270,6 +312,9 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
     assert {name: columns for name, columns in others.items() if columns} == {
         "runs": {*ids, "retry", "fingerprint", "unique_digest", "error_group"},  # Digests are deleted with their run.
         "attempts": {"outcome", "next_state", "worker", "actor", "span_id", "trace_id"},
+        "steps": {"kind", "branch", "hidden_fields", "other_run"},
+        "waits": {"name", "awaited_id"},  # `name` and `received_by` repeat the name of a journal entry.
+        "messages": {"recipient_id", "hidden_fields", "received_by", "sender"},  # The sender is a principal.
         "events": {"event"},
         "dependencies": {"depends_on_id", "dependent_id", "input_fields"},
         "batches": {"parent"},
@@ -342,12 +387,49 @@ async def test_nothing_waits_forever_for_an_erased_run(runtime: aj.Runtime) -> N
         await batch.dispatch(mail.envelope(email=BOB))
     dependent = await note.options(after=subject_run).dispatch(text="never")
     handler = await await_other.dispatch(run_id=subject_run.id)
-    await becomes(lambda: runtime.runs.steps(handler.id))
+
+    async def has_started() -> bool:
+        return (await handler.run()).progress is not None
+
+    await becomes(has_started)
     assert not called
     assert runs_in(await runtime.privacy.erase(WHERE, confirm=True)).keys() == {subject_run.id}
     assert (await runtime.runs.wait(dependent.id, TIMEOUT_SECONDS)).state is aj.RunState.CANCELED
     assert await handler.result(timeout=TIMEOUT_SECONDS) == "RunNotFound"
     await until(lambda: called == ["then"])
+
+
+async def test_encrypted_messages_are_searched(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(leak_durably, encryption=aj.Keys(aj.Keys.generate())).client() as runtime:
+        run = await leak_durably.dispatch()
+        for recipient in (run.id, leak_durably.key("order-7")):
+            await runtime.runs.send(recipient, "approval", {"email": ADA})
+        assert ADA not in await dump_tables(runtime)
+        exported = [(item["kind"], item["texts"]) async for item in runtime.privacy.export(WHERE)]
+        text = f'{{"email":"{ADA}"}}'
+        assert exported == [("message", [("value", text)]), ("run", [("messages.value", text)])]
+    async with make_runtime(*JOBS).client() as runtime:
+        await runtime.runs.delete(run.id)
+        with pytest.raises(aj.EncryptionKeyMissing):
+            await runtime.privacy.find(WHERE)
+
+
+async def test_parents_of_an_erased_child_neither_hang_nor_keep_its_result(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock
+) -> None:
+    async with make_runtime(*JOBS, clock=clock) as runtime:
+        waiting = await await_child.dispatch(delay=86400)
+        informed = await await_child.dispatch(delay=0)
+        await clock.advance(minutes=1)
+        result = await runtime.privacy.erase(WHERE, confirm=True)
+        assert result.is_erased
+        assert [location.job for location in result.locations if location.kind == "run"] == ["privacy:mail"] * 2
+        await clock.advance(hours=2)
+        assert (await waiting.run()).result == "deleted"
+        dead_letter = await informed.run()
+        assert (dead_letter.state, dead_letter.errors[-1].name) == (aj.RunState.DEAD_LETTERED, "NotDurable")
+        assert "has been deleted" in dead_letter.errors[-1].message
+        assert "lovelace" not in await dump_tables(runtime)
 
 
 async def test_job_that_erases_does_not_cancel_itself(runtime: aj.Runtime) -> None:
@@ -406,12 +488,14 @@ async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime)
             await mail.options(tenant=tenant, tags=["kept"]).dispatch(email=BOB)
             schedule = aj.Schedule(tenant, job=mail.options(tenant=tenant), payload={"email": ADA}, cron=RARELY)
             await runtime.schedules.put(schedule)
+            with aj.tenant(tenant):
+                await runtime.runs.send(leak_durably.key("order-7"), "approval", ADA)
         for where, tenant_filter in ((WHERE, None), (f"payload.email={BOB}", "acme")):
             with pytest.raises(aj.PolicyDenied):
                 await runtime.privacy.erase(where, confirm=True, tenant=tenant_filter)
         await runtime.privacy.erase(WHERE, confirm=True, tenant="acme")
         assert not (await runtime.privacy.find(WHERE, tenant="acme")).locations
-        assert (await runtime.privacy.find(WHERE)).counts == {"run": 1, "schedule": 1}
+        assert (await runtime.privacy.find(WHERE)).counts == {"message": 1, "run": 1, "schedule": 1}
         assert len(await runtime.runs.list()) == 3
 
 

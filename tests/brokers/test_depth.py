@@ -93,7 +93,7 @@ async def failing() -> None:
 
 
 @aj.job("depth:suspended", queue="work")
-async def suspended(ctx: aj.JobContext[Gate]) -> None:
+async def suspended(ctx: aj.DurableContext[Gate]) -> None:
     await ctx.wait_for("approval", int)
 
 

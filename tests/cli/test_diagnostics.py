@@ -23,14 +23,6 @@ def dispatch_mail(cli: Cli, *options: str, payload: str = MAIL) -> str:
 # --- explain ---------------------------------------------------------------------------------------------------------
 
 
-def test_send_is_idempotent_and_validates_its_arguments(cli: Cli) -> None:
-    run_id = dispatch_mail(cli)
-    for _ in range(2):
-        assert cli("runs", "send", run_id, "approval", '{"by": "ada"}', "--key", "one")[0] == 0
-    assert cli("runs", "send", run_id, "a/b")[0] == 2
-    assert cli("runs", "send", "nonsense", "approval")[0] == 1
-
-
 def test_explain_reports_why_a_run_is_waiting(cli: Cli) -> None:
     run_id = dispatch_mail(cli)
     status, output, _ = cli("runs", "explain", run_id)
@@ -74,6 +66,7 @@ def test_check_against_pending(shell: Shell, cli: Cli) -> None:
         "startup_errors": {},
         "checked": 6,
         "incompatible": [],
+        "violations": [],
     }
     assert cli("check", "other:runtime")[0] == 0
     report = cli.json("check", "other:runtime", "--against-pending", status=1)
@@ -88,6 +81,28 @@ def test_check_against_pending(shell: Shell, cli: Cli) -> None:
     status, output, errors = cli("check", "other:runtime", "--against-pending")
     assert (status, "Pending runs compatible with this code: 0 of 6." in output) == (1, True)
     assert "canary-value" not in output + errors + json.dumps(report)
+
+
+LOOPING = """\
+import actorjobs as aj
+
+@aj.job("mail:all", aliases=["mail:everyone"])
+async def mail_all(ctx: aj.DurableContext, emails: list[str]) -> None:
+    for email in emails:
+        await ctx.step("mail", print, email)
+
+runtime = aj.Runtime(jobs=[mail_all])
+"""
+
+
+def test_check_reports_mistakes_in_durable_handlers(shell: Shell, cli: Cli) -> None:
+    (shell.directory / "looping.py").write_text(LOOPING, encoding="utf-8")
+    status, _, errors = cli("check", "looping:runtime")
+    assert status == 1
+    assert "looping.py:6: The step name 'mail' is used in every iteration" in errors
+    assert "# actorjobs: ignore" in errors
+    [violation] = cli.json("check", "looping:runtime", status=1)["violations"]
+    assert (violation["path"].endswith("looping.py"), violation["line"]) == (True, 6)
 
 
 def test_check_reports_invalid_app_and_store(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +226,7 @@ def test_run_can_be_identified_by_its_id_suffix(cli: Cli) -> None:
     suffix = run_id[-12:]
     assert cli.json("runs", "show", suffix)["run"]["id"] == run_id
     assert cli.json("runs", "explain", suffix)["run"]["id"] == run_id
-    assert cli("runs", "send", suffix, "approval")[1] == f"Sent the message to run {run_id}.\n"
+    assert "mail:welcome cannot receive messages" in cli("runs", "send", suffix, "approval")[2]
     assert cli.json("runs", "cancel", suffix)["id"] == run_id
     assert cli.json("runs", "retry", suffix)["id"] == run_id
     assert cli.json("runs", "replay", suffix)["replay_of"] == run_id
@@ -385,7 +400,7 @@ REVIEW_APP = """
     import actorjobs as aj
 
     @aj.job("shop:review")
-    async def review(ctx: aj.JobContext) -> bool:
+    async def review(ctx: aj.DurableContext) -> bool:
         return await ctx.wait_for("decision", bool)
 
     runtime = aj.Runtime(jobs=[review])

@@ -6,13 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from alembic import command
 from sqlalchemy import create_engine
 
-from actorjobs._store.sql.migrate import (
-    _config,  # pyright: ignore[reportPrivateUsage]
-    current_version,
-)
+from actorjobs._store.sql.migrate import current_version, upgrade
 from tests.cli.conftest import Cli
 
 
@@ -20,7 +16,7 @@ def create_database(version: str | None, directory: Path) -> str:
     url = f"sqlite:///{directory}/old.db"
     if version is not None:
         with create_engine(url).begin() as connection:
-            command.upgrade(_config(connection), version)
+            upgrade(connection, version)
     return url
 
 

@@ -32,7 +32,14 @@ async def flaky(ctx: aj.JobContext) -> int:
 
 
 @aj.job("roles:one", unique=aj.Unique(on_conflict="replace"))
-async def unique_job(text: str) -> None: ...
+async def unique_job(ctx: aj.DurableContext, text: str) -> None: ...
+
+
+@aj.job("roles:durable")
+async def durable(ctx: aj.DurableContext) -> int:
+    attempt = await ctx.wait_for(await ctx.dispatch("child", flaky))
+    await ctx.wait_for("greeting")
+    return await ctx.step("last", lambda: attempt)
 
 
 class Database:
@@ -129,12 +136,29 @@ async def test_each_role_has_the_privileges_it_needs(database: Database, broker:
             await asyncio.shield(forget(rabbitmq_server, namespace, ("default",)))
 
 
+async def test_client_role_can_operate_durable_runs(database: Database) -> None:
+    async with (
+        aj.Runtime(store=database.url_for("client"), jobs=[flaky, durable]).client() as client,
+        aj.Runtime(store=database.url_for("worker"), jobs=[flaky, durable]),
+    ):
+        await client.runs.send(durable.key("early"), "greeting")
+        run = await client.dispatch(durable.options(idempotency_key="early"))
+        assert await run.result(timeout=60) == 2
+        replayed = await client.runs.replay(run.id, from_step="last")
+        assert (await client.runs.wait(replayed.id, 60)).result == 2
+        for run_id in (replayed.id, run.id):
+            await client.runs.delete(run_id)
+    for table in ("steps", "waits", "messages"):
+        assert not await database.query("reader", f"SELECT * FROM actorjobs_{table}")
+
+
 @pytest.mark.parametrize(
     ("role", "statement"),
     [
         ("reader", "DELETE FROM actorjobs_runs"),
         ("reader", "UPDATE actorjobs_queues SET is_paused = true"),
         ("reader", "UPDATE actorjobs_schedules SET missed = 1"),
+        ("reader", "DELETE FROM actorjobs_messages"),
         ("client", "UPDATE actorjobs_queues SET is_paused = true"),
         ("client", "DELETE FROM actorjobs_workers"),
         ("client", "UPDATE actorjobs_attempts SET outcome = 'succeeded'"),

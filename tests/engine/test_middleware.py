@@ -123,7 +123,7 @@ async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRunt
 
 
 @aj.job("test:spy", retry=aj.Retry(attempts=1))
-async def spy(ctx: aj.JobContext, run_id: str) -> int | None:
+async def spy(ctx: aj.DurableContext, run_id: str) -> int:
     return await ctx.wait_for(double.handle(run_id))
 
 

@@ -45,8 +45,8 @@ async def notify() -> None:
 
 
 @aj.job("docs:wait", retries=0)
-async def wait_for_text(ctx: aj.JobContext) -> None:
-    await ctx.wait_for(await ctx.dispatch(extract))
+async def wait_for_text(ctx: aj.DurableContext) -> None:
+    await ctx.wait_for(await ctx.dispatch("extract", extract))
 
 
 @aj.job("docs:merge", retries=0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
+from typing import cast
 
 import pytest
 
@@ -15,6 +16,8 @@ done: list[str] = []
 is_fixed = False
 fill_bodies: list[Callable[[int], Awaitable[object]]] = []
 """The body of the `fill` handler for this test. It receives the failure count."""
+durable_bodies: list[Callable[[aj.DurableContext], Awaitable[object]]] = []
+"""The body of the `fill_durably` handler for this test."""
 
 
 def fix() -> None:
@@ -55,6 +58,14 @@ async def fill(ctx: aj.JobContext) -> None:
         raise ConnectionError("after the work")
 
 
+@aj.job("filling:durable", retry=aj.Retry(attempts=2, backoff=aj.Fixed(10)))
+async def fill_durably(ctx: aj.DurableContext) -> None:
+    """Run the test's body, then fail until `fix` is called."""
+    await durable_bodies[-1](ctx)
+    if not is_fixed:
+        raise aj.Fail("after the work")
+
+
 @pytest.fixture(autouse=True)
 def _reset() -> None:
     global is_fixed
@@ -64,7 +75,7 @@ def _reset() -> None:
 
 @pytest.fixture
 async def runtime(url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
-    async with aj.Runtime(store=url, jobs=[work, once, hourly, latest, fill], clock=clock) as runtime:
+    async with aj.Runtime(store=url, jobs=[work, once, hourly, latest, fill, fill_durably], clock=clock) as runtime:
         yield runtime
 
 
@@ -312,25 +323,24 @@ async def test_replay_of_old_payload_does_not_replace_newer_run(url: str, clock:
         assert ((await batch.progress()).state, done) == ("succeeded", ["page 1", "page 2", "then"])
 
 
-async def test_each_step_and_loop_iteration_adds_its_own_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_each_step_adds_its_own_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def one_day() -> None:
         async with runtime.batch("day") as batch:
-            await batch.dispatch(work, "in a step")
+            await batch.dispatch(work, "row")
+        if not cast("aj.DurableContext", aj.current_context()).step_failures:
+            raise ConnectionError("after the work")
 
-    async def add(failures: int) -> None:
-        ctx = aj.current_context()
-        async with runtime.batch("all") as batch:
-            for day in range(3):
-                await batch.dispatch(work, "between steps")
-                await ctx.step(f"day {day}", one_day)
-                await ctx.sleep(3600)
+    async def add(ctx: aj.DurableContext) -> None:
+        for day in range(3):
+            await ctx.step(f"day {day}", one_day)
+            await ctx.sleep("pause", 3600)
 
     fix()
-    fill_bodies[:] = [add]
-    await fill.dispatch()
+    durable_bodies[:] = [add]
+    run = await fill_durably.dispatch()
     await clock.advance(hours=5)
-    assert sorted(done) == ["between steps"] * 3 + ["in a step"] * 3
-    assert {str(info.state) for info in await runtime.batches.list()} == {"succeeded"}
+    assert ((await run.run()).state, done) == ("succeeded", ["row"] * 3)
+    assert [info.state for info in await runtime.batches.list()] == ["succeeded"] * 3
 
 
 async def test_batch_finishes_when_handler_continues_without_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
@@ -572,11 +582,11 @@ async def test_replay_is_skipped_after_concurrent_retry(url: str, clock: aj.Virt
 
 async def test_schedule_skips_tick_while_replay_is_unfinished(url: str, clock: aj.VirtualClock) -> None:
     @aj.job("filling:report", retry=aj.Retry(attempts=1))
-    async def report(ctx: aj.JobContext) -> None:
+    async def report(ctx: aj.DurableContext) -> None:
         if not is_fixed:
             raise ConnectionError
         await ctx.step("begin", done.append, f"{clock.now():%H:%M}")
-        await ctx.sleep(1800)
+        await ctx.sleep("pause", 1800)
 
     async with aj.Runtime(store=url, jobs=[report], clock=clock) as runtime:
         await runtime.schedules.put(aj.Schedule("hourly", job=report, every=3600, overlap="skip"))
@@ -603,18 +613,20 @@ async def test_replay_has_original_attempt_limit(runtime: aj.Runtime, clock: aj.
 
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_from_step_recreates_only_later_batches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
-    async def add(failures: int) -> None:
-        ctx = aj.current_context()
+    async def add_batch(ctx: aj.DurableContext) -> None:
         assert ctx.batch is not None
-        await ctx.step("pay", done.append, "pay")
         async with ctx.batch.batch("B", then=work.envelope("then")) as batch:
             await batch.dispatch(work, "row")
-        await ctx.sleep(60)
+
+    async def add(ctx: aj.DurableContext) -> None:
+        await ctx.step("pay", done.append, "pay")
+        await ctx.step("batch", add_batch, ctx)
+        await ctx.sleep("pause", 60)
         await ctx.step("mail", done.append, "mail")
 
-    fill_bodies[:] = [add]
+    durable_bodies[:] = [add]
     async with runtime.batch("outer", then=work.envelope("all")) as outer:
-        run = await outer.dispatch(fill.options(retry=aj.Retry(attempts=1)))
+        run = await outer.dispatch(fill_durably)
     await clock.advance(minutes=5)
     assert ((await run.run()).state, done) == ("dead_lettered", ["pay", "row", "then", "mail"])
     fix()
@@ -628,18 +640,20 @@ async def test_from_step_recreates_only_later_batches(runtime: aj.Runtime, clock
 
 
 @pytest.mark.parametrize("how", ["retry", "replay"])
-async def test_from_step_repeats_enclosing_batch_block(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
-    async def add(failures: int) -> None:
-        ctx = aj.current_context()
-        await ctx.step("begin", done.append, "begin")
+async def test_from_step_repeats_nested_batches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
+    async def load() -> None:
         async with runtime.batch("outer") as outer:
             await outer.dispatch(work, "first")
             async with outer.batch("inner") as inner:
-                await ctx.step("load", done.append, "load")
+                done.append("load")
                 await inner.dispatch(work, "row")
 
-    fill_bodies[:] = [add]
-    run = await fill.options(retry=aj.Retry(attempts=1)).dispatch()
+    async def add(ctx: aj.DurableContext) -> None:
+        await ctx.step("begin", done.append, "begin")
+        await ctx.step("load", load)
+
+    durable_bodies[:] = [add]
+    run = await fill_durably.dispatch()
     await clock.advance(minutes=1)
     assert sorted(done) == ["begin", "first", "load", "row"]
     fix()

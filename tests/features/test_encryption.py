@@ -52,23 +52,35 @@ async def fetch_email(email: str) -> str:
 
 
 @aj.job("secret:approve")
-async def approve(ctx: aj.JobContext, email: str) -> str:
+async def approve(ctx: aj.DurableContext, email: str) -> str:
     try:
         fetched = await ctx.step("fetch", fetch_email, email)
     except Exception:
         seen.append("compensated")
         raise
-    mailed = await ctx.wait_for(await ctx.dispatch(mail, fetched, "child"))
+    mailed = await ctx.wait_for(await ctx.dispatch("mail", mail, fetched, "child"))
     return f"{mailed} {await ctx.wait_for('approval', str)}"
 
 
 @aj.job("secret:public", encrypt=False)
-async def public(ctx: aj.JobContext, word: str) -> str:
-    await ctx.checkpoint(word=word)
+async def public(ctx: aj.DurableContext, word: str) -> str:
+    await ctx.step("save", ctx.checkpoint, word=word)
+    await ctx.wait_for("forecast", timeout=0)
     return await ctx.step("again", fetch_email, word)
 
 
-JOBS = [order, mail, approve, public]
+@aj.job("secret:import", retry=aj.Retry(2, aj.Fixed(86400)))
+async def import_contacts(ctx: aj.DurableContext, email: str) -> list[str]:
+    async def load() -> str:
+        if not ctx.state:
+            await ctx.checkpoint(after=email)
+            raise ConnectionError(f"stopped at {email}")
+        return str(ctx.state["after"])
+
+    return [await ctx.step("load", load), await ctx.wait_for("contact", str)]
+
+
+JOBS = [order, mail, approve, public, import_contacts]
 
 
 @pytest.fixture
@@ -151,7 +163,9 @@ async def test_all_features_work_without_storing_plaintext(runtime: aj.Runtime, 
 
 
 async def test_job_can_opt_out_of_encryption(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
-    run = await public.dispatch("weather")
+    await runtime.runs.send(public.key("today"), "forecast", "rain")
+    run = await public.options(idempotency_key="today").dispatch("weather")
+    await runtime.runs.send(run.id, "forecast", "sun")
     await clock.advance(seconds=1)
     assert (await run.result(), await keys_used(runtime)) == ("weather", set())
 
@@ -186,6 +200,47 @@ async def test_keys_are_rotated(
         assert (await runtime.runs.get(waiting.id)).result == f"{EMAIL} yes"
         await runtime.rotate_keys(decrypt=True)
         assert (await keys_used(runtime), (await runtime.runs.get(waiting.id)).payload) == (set(), {"email": EMAIL})
+
+
+async def test_step_checkpoints_and_messages_are_encrypted_and_rotated(
+    with_keys: OpenRuntime, clock: aj.VirtualClock
+) -> None:
+    async with with_keys(OLD) as runtime:
+        first = await import_contacts.dispatch(EMAIL)
+        await runtime.runs.send(first.id, "contact", f"pending {EMAIL}")
+        await runtime.runs.send(import_contacts.key("later"), "contact", f"early {EMAIL}")
+        await clock.advance(seconds=1)
+        [step] = await runtime.runs.steps(first.id)
+        assert (step.checkpoint, step.error and step.error.message) == ({"after": EMAIL}, f"stopped at {EMAIL}")
+        assert not await is_stored(runtime, EMAIL)
+    async with with_keys(NEW).client() as runtime:
+        [step], [message] = await runtime.runs.steps(first.id), await runtime.runs.messages(first.id)
+        assert (step.checkpoint, message.value) == (None, None)
+        assert step.missing_key == message.missing_key == aj.Keys(OLD).ids[0]
+    async with with_keys(NEW, OLD).client() as runtime:
+        await runtime.rotate_keys()
+        assert await keys_used(runtime) == set(aj.Keys(NEW).ids)
+    async with with_keys(NEW) as runtime:
+        second = await import_contacts.options(idempotency_key="later").dispatch(EMAIL)
+        await clock.advance(days=2)
+        results = [(await runtime.runs.get(run.id)).result for run in (first, second)]
+        assert results == [[EMAIL, f"pending {EMAIL}"], [EMAIL, f"early {EMAIL}"]]
+        assert not await is_stored(runtime, EMAIL)
+
+
+async def test_unencrypted_parent_stores_no_copy_of_child_result(
+    with_keys: OpenRuntime, clock: aj.VirtualClock
+) -> None:
+    @aj.job("secret:parent", encrypt=False)
+    async def parent(ctx: aj.DurableContext) -> bool:
+        mailed = await ctx.wait_for(await ctx.dispatch("mail", mail, EMAIL))
+        await ctx.sleep("pause", 60)
+        return mailed == EMAIL
+
+    async with with_keys(OLD, jobs=[parent, mail]) as runtime:
+        run = await parent.dispatch()
+        await clock.advance(minutes=2)
+        assert ((await run.run()).result, await is_stored(runtime, EMAIL)) == (True, False)
 
 
 async def test_rotation_reports_skipped_values(with_keys: OpenRuntime) -> None:

@@ -40,7 +40,7 @@ async def free() -> None: ...
 
 
 @aj.job("test:stepwise")
-async def stepwise(ctx: aj.JobContext) -> None:
+async def stepwise(ctx: aj.DurableContext) -> None:
     await ctx.step("seven", lambda: 7)
 
 
@@ -173,7 +173,7 @@ async def test_export_includes_all_data_of_tenant(make_runtime: MakeRuntime) -> 
         exports = [export async for export in runtime.runs.export(tenant="acme")]
         assert [export["run"].tenant for export in exports] == ["acme", "acme"]
         assert all(len(export["attempts"]) == 1 and len(export["history"]) >= 3 for export in exports)
-        assert [step.result for export in exports for step in export["steps"]] == ["7", "7"]
+        assert [step.result for export in exports for step in export["steps"]] == [7, 7]
 
 
 async def test_run_without_limits_starts_when_last_pause_is_lifted(sqlite_url: str) -> None:

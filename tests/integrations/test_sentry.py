@@ -10,7 +10,7 @@ import sentry_sdk
 from sentry_sdk.transport import Transport
 
 import actorjobs as aj
-from actorjobs._engine import framework_hooks
+from actorjobs._support import framework_hooks
 from actorjobs.integrations.sentry import SentryObserver
 from tests.support.waiting import until
 

@@ -19,7 +19,6 @@ IN_BOTH = (
     "actorjobs/py.typed",
     "actorjobs/web/templates/base.html",
     "actorjobs/web/static/app.css",
-    "actorjobs/_store/schema/migrations/env.py",
     "actorjobs/_store/schema/migrations/versions/0001_core.py",
     "actorjobs/integrations/django/management/commands/actorjobs.py",
 )

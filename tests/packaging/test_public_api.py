@@ -17,14 +17,15 @@ PUBLIC_API = {
     "actorjobs": """
         Accepted Access Actor ActorJobsError AmbiguousRuntime Attempt AttemptCanceled Batch BatchInfo BatchState
         Breaker BrokerUnavailable BulkResult CallNext Cancel CancelReason Chain Clock Concurrency ContextMissing
-        Custom DispatchNext DuplicateJob DuplicateRun EncryptionKeyMissing Envelope ErrorInfo Event Explanation
-        Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job JobContext JobDefaults JobOptions
-        JobRef Keys LeaseLost NoRuntime Observation Options Outcome PayloadInvalid Policy PolicyDenied Process
-        ProcessDied Producer Queue Rate RegistrationClosed RestartActor ResultInvalid ResultTimeout Retry RetryLater Run
-        RunFailed RunFilter RunHandle RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze
-        StepFailed StepRecord StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced
-        TransactionRolledBack Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain
-        current_context current_tenant job listener tenant
+        ContinueAsNew Custom DispatchNext DuplicateJob DuplicateRun DurableContext DurableJob EncryptionKeyMissing
+        Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
+        JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
+        Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
+        RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
+        RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
+        StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced TransactionRolledBack
+        Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain current_context current_tenant job
+        listener tenant
     """,
     "actorjobs.admin": """
         Audit AuditEntry Batches BulkOptions BulkResult Change Criteria DataLocation ErrorGroup Errors Explanation
@@ -34,9 +35,9 @@ PUBLIC_API = {
     "actorjobs.config": "DEFAULT_STORE EMBEDDED Settings load_settings",
     "actorjobs.errors": """
         ActorJobsError AmbiguousRuntime AttemptCanceled AttemptTimedOut BrokerUnavailable Cancel UnexpectedCancellation
-        ContextMissing DuplicateJob DuplicateRun EncryptionKeyMissing Fail FlowControl IdempotencyConflict
-        IgnoredCancellation InvalidOption LeaseLost NoRuntime PayloadInvalid PolicyDenied ProcessDied
-        RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunFailed RunNotFound
+        ContextMissing ContinueAsNew DuplicateJob DuplicateRun EncryptionKeyMissing Fail FlowControl IdempotencyConflict
+        IgnoredCancellation InvalidOption LeaseLost NoRuntime NotDurable PayloadInvalid PolicyDenied ProcessDied
+        RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunCanceled RunFailed RunNotFound
         RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreRequired StoreUnavailable
         TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
     """,
@@ -64,10 +65,11 @@ PUBLIC_API = {
     """,
     "actorjobs.testing.harness": "JobHarness",
     "actorjobs.types": """
-        Action After AppFactory ArgsDispatchable ArgsJob Backoff By Callbacks ChainLink Definition DispatchMiddleware
-        Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Isolation JobClass
-        JobDecorator JobLogger Limit Middleware Misfire Observer OnConflict OnLeaseLoss Overlap PayloadJob Relation
-        StepName Timer Transaction Upcast Via While
+        Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink Definition
+        DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Isolation
+        JobClass JobDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict OnLeaseLoss Overlap
+        PayloadJob Received Relation RunKey StepKind StepOptions StepState Timer Transaction Upcast Via WaitSource
+        While
     """,
     "actorjobs.web": "Authorize Dashboard Permission Role Scope Tokens User",
     "actorjobs.web.django": "signed_in staff",
@@ -129,7 +131,7 @@ def test_job_context_offers_only_what_handlers_may_use() -> None:
     expected = """
         actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync complete_in deadline dispatch
         dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync queue
-        record_step_in run_id sleep sleep_sync state step step_sync tenant trace_id traceparent wait_for wait_for_sync
+        run_id state tenant trace_id traceparent
     """
     assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
 

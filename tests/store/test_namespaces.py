@@ -16,12 +16,13 @@ from typing import Any, TypeAlias
 import pytest
 from sqlalchemy import Column, Connection, Table, insert, select, update
 
+from actorjobs._model.journal import Entry, RunKey
 from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.schema.columns import Serial, UtcDateTime
-from actorjobs._store.schema.tables import dependencies, identity, metadata, runs, steps
-from actorjobs._store.workflows.steps import AWAITS_RESULT
+from actorjobs._store.schema.tables import WAITING_FOR_RUN, identity, metadata, runs, steps, waits
+from actorjobs._store.workflows.inbox import Message
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.features.schedules import put, schedule
@@ -44,7 +45,11 @@ async def populate(store: Store) -> None:
     in_state = {state: (await brought_to(store, state)).id for state in RunState}
     await accepted(store, envelope())
     await take(store, "neighbor-gone")
-    await accepted(store, envelope(), envelope(expires_in=1), envelope(idempotency_key="key"), envelope(tenant="acme"))
+    keyed = envelope(idempotency_key="key")
+    for key, expires_in in (("key", timedelta(days=36500).total_seconds()), ("unused", 1)):
+        address = RunKey(job=keyed.job, key=key)
+        await store.inbox.send([Message(id=new_id(), recipient=address, name="m", value="1", expires_in=expires_in)])
+    await accepted(store, envelope(), envelope(expires_in=1), keyed, envelope(tenant="acme"))
     await accepted(store, *(envelope(after=[After(id=run_id)]) for run_id in in_state.values()))
     for is_sealed in (False, True):
         batch = await store.batches.open(new_id(), "import", tenant="acme")
@@ -58,9 +63,10 @@ async def populate(store: Store) -> None:
         # Worker IDs are unique across namespaces.
         await connection.execute(update(runs).where(runs.c.claimed_by == OWNER).values(claimed_by="neighbor-alive"))
         await connection.execute(
-            insert(dependencies).values(dependent_id=parent, depends_on_id=child, input_fields=AWAITS_RESULT)
+            insert(waits).values(run_id=parent, name="wait", source=child, awaited_id=child, state=WAITING_FOR_RUN)
         )
-        await connection.execute(insert(steps).values(run_id=parent, name="step", attempt=1, at=LONG_AGO))
+        entry = Entry("wait", "wait")._asdict()
+        await connection.execute(insert(steps).values(**entry, run_id=parent, attempt=1, at=LONG_AGO))
         for table, rows in (await connection.run_sync(read_rows)).items():
             if not rows:
                 await connection.execute(insert(table).values(filler_row(table)))

@@ -385,14 +385,12 @@ async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: 
 
 
 NEXT_MIGRATION = """
-from alembic import op
-
 revision, down_revision = "0002", "0001"
 
-def upgrade():
+def upgrade(op):
     op.execute("CREATE TABLE actorjobs_next (id INTEGER)")
 
-def downgrade():
+def downgrade(op):
     op.execute("DROP TABLE actorjobs_next")
 """
 

@@ -29,7 +29,7 @@ from actorjobs._store.backends.sqlite import dialect as sqlite_dialect
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import VERSION_TABLE, metadata
-from actorjobs._store.workflows.steps import Message
+from actorjobs._store.workflows.inbox import Message
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
@@ -158,7 +158,7 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
     [run_id] = await accepted(store, envelope())
     with closing(other_writer(sqlite_url)):
         with Session(engine) as session, pytest.raises(StoreUnavailable, match="locked"):
-            await store.steps.send_in(Message(run_id=run_id, name="m", value="1"), session)
+            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), session)
         with engine.connect() as connection, pytest.raises(StoreUnavailable, match="locked"):
             store.dispatches.insert_in([envelope()], connection)
     engine.dispose()

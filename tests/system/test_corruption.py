@@ -68,7 +68,7 @@ async def nightly() -> None: ...
 
 
 @aj.job("corruption:wait", queue="orders")
-async def wait(ctx: aj.JobContext) -> None:
+async def wait(ctx: aj.DurableContext) -> None:
     await ctx.wait_for("approval", int)
 
 
@@ -240,8 +240,9 @@ async def populate(shop: Shop) -> None:
     failed = await order.dispatch(Order(n=-1), tenant="acme")
     await runtime.runs.wait(failed.id, TIMEOUT)
     await runtime.runs.cancel((await order.dispatch(Order(n=1), delay=3600)).id, reason="test")
-    await wait.dispatch()
-    while not await shop.transact(lambda connection: connection.execute(text("SELECT 1 FROM actorjobs_steps")).first()):
+    waiting = await wait.dispatch()
+    await runtime.runs.send(waiting.id, "comment", "unread", key="first")
+    while not await shop.transact(lambda connection: connection.execute(text("SELECT 1 FROM actorjobs_waits")).first()):
         await asyncio.sleep(0.01)
     async with runtime.batch("pages", then=nightly) as batch:
         await batch.dispatch_many([order.envelope(Order(n=1), delay=3600)])

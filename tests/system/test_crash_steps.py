@@ -32,7 +32,7 @@ async def wait_for_suspension(runtime: aj.Runtime, run_id: str) -> None:
     """Wait up to 10 s for the run to wait for a message. The final check detects a stuck run."""
     for _ in range(20):
         steps = await answered(lambda: runtime.runs.steps(run_id))
-        if any(step.name.startswith("wait_for") and not step.is_finished for step in steps):
+        if any(step.awaited_messages for step in steps):
             return
         await asyncio.sleep(0.5)
 

@@ -71,13 +71,14 @@ async def late(payload: Mail, ctx: aj.JobContext) -> None:
 
 
 @aj.job("stepwise", retry=aj.Retry(2, aj.Fixed(0)))
-async def stepwise(payload: Mail, ctx: aj.JobContext) -> None:
+async def stepwise(payload: Mail, ctx: aj.DurableContext) -> None:
     async def ship() -> None:
         if ctx.attempt == 1:
             raise ConnectionError
 
     await ctx.step("charge:7", lambda: mail(payload, ctx))
-    await ctx.step("ship", ship)
+    with ctx.scope(7):
+        await ctx.step("ship parcel-1", ship)
 
 
 APP: list[trace.TracerProvider] = []

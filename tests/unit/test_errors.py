@@ -14,6 +14,7 @@ FACTORIES = {
     "IdempotencyConflict": lambda: aj.IdempotencyConflict("taken", run_id="a"),
     "DuplicateRun": lambda: aj.DuplicateRun("twice", run_id="a"),
     "RunFailed": lambda: aj.RunFailed("failed", run_id="a", state="canceled"),
+    "StepFailed": lambda: aj.StepFailed("charge", message="down", failures=2, types=["builtins.OSError"]),
     "Snooze": lambda: aj.Snooze(3),
     "RetryLater": lambda: aj.RetryLater(3, "busy"),
 }

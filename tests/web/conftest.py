@@ -66,7 +66,7 @@ async def slow() -> None:
 
 
 @aj.job("shop:approve", queue="slow")
-async def approve(ctx: aj.JobContext) -> None:
+async def approve(ctx: aj.DurableContext) -> None:
     await ctx.wait_for("approval", bool)
 
 

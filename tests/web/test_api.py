@@ -43,7 +43,7 @@ async def test_run_is_dispatched_inspected_and_replayed(shop: Shop) -> None:
 
 async def test_message_resumes_a_waiting_run(shop: Shop) -> None:
     run = await approve.dispatch()
-    await call(shop, "POST", f"/runs/{run.id}/messages", 422, json={"name": "a/b"})
+    await call(shop, "POST", f"/runs/{run.id}/messages", 422, json={"name": ""})
     await call(shop, "POST", f"/runs/{run.id}/messages", json={"name": "approval", "value": True})
     assert (await shop.runtime.runs.wait(run.id, 60)).state == "succeeded"
     await call(shop, "POST", f"/runs/{run.id}/messages", 409, json={"name": "approval", "value": True})

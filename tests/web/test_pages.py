@@ -531,7 +531,7 @@ async def visible_text(shop: Shop, path: str) -> str:
 
 
 @aj.job("shop:review", queue="reviews")
-async def review(ctx: aj.JobContext) -> bool:
+async def review(ctx: aj.DurableContext) -> bool:
     return await ctx.wait_for("decision", bool)
 
 

@@ -24,11 +24,11 @@ from tests.web.test_pages import wait_for_operation
 class Users:
     """A dashboard whose current user a test can switch."""
 
-    def __init__(self, shop: Shop) -> None:
+    def __init__(self, runtime: aj.Runtime) -> None:
         self.user = User(name="eve")
         app = Starlette()
-        app.mount("/ops/jobs", Dashboard(shop.runtime, authorize=lambda _: self.user))
-        self.shop = Shop(shop.runtime, make_browser(app))
+        app.mount("/ops/jobs", Dashboard(runtime, authorize=lambda _: self.user))
+        self.shop = Shop(runtime, make_browser(app))
 
     def switch(self, **options: Any) -> Shop:
         self.user = User(name="eve", **options)
@@ -41,7 +41,7 @@ class Users:
 
 @pytest.fixture
 def users(shop: Shop) -> Users:
-    return Users(shop)
+    return Users(shop.runtime)
 
 
 async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: Users) -> None:
@@ -54,8 +54,8 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
     changes: list[tuple[str, str, str, dict[str, Any]]] = [
         ("dispatch", "POST", "/api/v1/runs", {"job": "shop:order", "payload": {"id": 1}}),
         ("dispatch", "POST", "/jobs/shop:order", {}),
-        ("dispatch", "POST", f"/runs/{later}/messages", {"name": "a"}),
-        ("dispatch", "POST", f"/api/v1/runs/{later}/messages", {"name": "b"}),
+        ("send", "POST", f"/runs/{later}/messages", {"name": "a"}),
+        ("send", "POST", f"/api/v1/runs/{later}/messages", {"name": "b"}),
         ("retry dispatch payloads", "POST", f"/runs/{dead}/edit", {}),
         ("retry dispatch payloads", "POST", f"/api/v1/runs/{dead}/replay", {"payload": {"id": 2}}),
         ("secrets payloads", "POST", f"/runs/{dead}/reveal", {}),
@@ -179,7 +179,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         "queue": "foreign" if kind == "queues" else "orders",
     }
     async with aj.Runtime(store=runs_url, jobs=[order, foreign], queues={"foreign": 1}, grace=0) as runtime:
-        users = Users(Shop(runtime, make_browser(Starlette())))
+        users = Users(runtime)
         inside = await users.shop.finished_run(-1, tenant="acme")
         outside = job.envelope(Order(id=-1, email="foreign@example.org"), **routing)
         async with runtime.batch("foreign") as batch:
@@ -241,7 +241,7 @@ async def test_live_updates_reveal_nothing_about_other_runs(
     monkeypatch.setattr(live, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(live, "MAX_STREAM_SECONDS", 0.2)
     monkeypatch.setattr(live, "RESTRICTED_EVENT_INTERVAL", 1e12)
-    unrestricted = Users(shop).switch()
+    unrestricted = Users(shop.runtime).switch()
     scoped = users.switch(tenants=["acme"])
 
     async def is_notified() -> bool:
@@ -277,7 +277,7 @@ async def test_queue_scope_gives_no_access_to_other_jobs_or_runs(runs_url: str) 
     async def pay(order: int, to: str) -> None: ...
 
     async with aj.Runtime(store=runs_url, jobs=[pay, order], queues={"late": 1}).client() as runtime:
-        users = Users(Shop(runtime, None))  # type: ignore[arg-type]
+        users = Users(runtime)
         run = await pay.options(queue="late").dispatch(1, "ada")
         for queue, body in (("pay", {"job": "pay:out"}), ("late", {"job": "shop:order", "queue": "late"})):
             users.switch(queues=[queue])

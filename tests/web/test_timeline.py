@@ -26,7 +26,7 @@ def book_parcel() -> None:
 
 
 @aj.job("orders:fulfill", retry=aj.Retry(attempts=1))
-async def fulfill(part: Part, ctx: aj.JobContext) -> None:
+async def fulfill(part: Part, ctx: aj.DurableContext) -> None:
     await ctx.step("charge", charge)
     await ctx.step("parcel", book_parcel)
 
@@ -39,5 +39,5 @@ async def test_timeline_shows_the_step_that_failed(tmp_path: Path) -> None:
         await runtime.runs.wait(run.id, 60)
         text = (await browser.get(f"/runs/{run.id}")).text
     lines = re.findall(r'<li class="(\w+) deep-1">.*?<span>(\w+)</span>(?: <span class="hint">(\w+)<)?', text)
-    assert lines == [("good", "charge", ""), ("bad", "book_parcel", "TimeoutError")]
+    assert lines == [("good", "charge", ""), ("bad", "parcel", "TimeoutError")]
     assert '<span class="key">part</span> 39 of 240<' in text

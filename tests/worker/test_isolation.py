@@ -23,6 +23,7 @@ from actorjobs._isolation import messages, protocol
 from actorjobs._isolation.messages import ProtocolError
 from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
+from actorjobs._model.lifecycle import AttemptResult
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.processes import children_of, is_alive
@@ -614,10 +615,11 @@ async def test_children_die_with_their_worker(tmp_path: Path) -> None:
 
 
 def test_invalid_child_messages_are_rejected() -> None:
-    valid = {"outcome": "failed", "delay": 1, "permanent": False, "error": None, "value": None, "awaits": []}
+    valid = protocol.encode_result_message(AttemptResult(outcome=aj.Outcome.FAILED, delay=1))
     assert protocol.decode_result_message(valid).delay == 1
     for invalid in (
-        {"outcome": "interrupted"},
+        {"outcome": "lost"},
+        {"suspension": {"awaits": 5}},
         {"outcome": 7},
         {"delay": -1},
         {"delay": "soon"},

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias
 
@@ -269,7 +269,8 @@ def _check_queue(
     """Check one queue. `waiting` must be sorted oldest first."""
     check = f"queue {queue.name}"
     now = snapshot.now
-    statuses = {run.id: get_status(run, snapshot) for run in waiting}
+    # The status "canceling" would hide the obstacles that keep a run from compensating.
+    statuses = {run.id: get_status(replace(run, cancel_requested_at=None), snapshot) for run in waiting}
     limits = Counter(snapshot.exhausted_limits(run)[0].key for run in waiting if statuses[run.id] == LIMITED)
     due = [run.available_at for run in waiting if run.available_at <= now and statuses[run.id] not in STOPPED]
     age = format_duration(now - waiting[0].inserted_at)

@@ -6,20 +6,23 @@ run's status and the reasons for it from that snapshot.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from actorjobs._admin.diagnostics.journal import find_handled_failure, find_open_entries
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._jobs.steps.names import RUN_WAIT, awaited_run_id, is_wait, message_name
+from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
 from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING
-from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, StepRecord, describe_state
+from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store import Store
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
 from actorjobs._worker.lease import DEAD_AFTER_SECONDS, has_died
+from actorjobs.errors import StepFailed
 
 MAX_RUNS_AHEAD: Final = 1000
 """The maximum number of runs to count when finding a run's position in its queue."""
@@ -27,6 +30,8 @@ MAX_RUNNING: Final = 1000
 MAX_LINE_LENGTH: Final = 200
 MAX_DEPENDENCIES_SHOWN: Final = 10
 MAX_HOLDERS_SHOWN: Final = 3
+MAX_ENTRIES_SHOWN: Final = 10
+MAX_REJECTIONS_SHOWN: Final = 3
 LAST_ERROR: Final = "Its last error was"
 HIDDEN: Final = ""
 """The placeholder for the name of a run or batch that the caller may not see."""
@@ -38,6 +43,7 @@ STOPPED: Final = (UNAVAILABLE, LIMITED, "unknown job", "newer version")
 AWAITING_MESSAGE: Final = "awaiting message"
 AWAITING_RUN: Final = "awaiting run"
 SLEEPING: Final = "sleeping"
+CANCELING: Final = "canceling"
 _UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 
 
@@ -49,6 +55,7 @@ class Explanation:
     or `lost` if its worker is dead. Any unfinished run whose row cannot be read is
     `corrupt`. The status of a waiting run is the first of these that applies:
 
+    - `canceling`: It is a durable run that was canceled and has yet to compensate.
     - `expired`: The deadline for starting it has passed.
     - `blocked`: It depends on runs or batches that have not finished.
     - `awaiting message`, `awaiting run`, or `sleeping`: Its handler is suspended.
@@ -78,7 +85,7 @@ class Explanation:
 class RunSnapshot:
     """The state of the store that is needed to explain a set of runs.
 
-    `load_snapshot` reads the fields up to `open_waits`, which are enough to compute
+    `load_snapshot` reads the fields up to `journals`, which are enough to compute
     statuses. `load_details` adds the remaining fields for a single run.
     """
 
@@ -87,8 +94,10 @@ class RunSnapshot:
     queues: Mapping[str, QueueInfo] = field(default_factory=dict[str, QueueInfo])
     limits: Mapping[str, LimitUsage] = field(default_factory=dict[str, LimitUsage])
     """The exhausted limits of the runs, by limit key."""
-    open_waits: Mapping[str, Sequence[StepRecord]] = field(default_factory=dict[str, Sequence[StepRecord]])
-    """The pending waits and sleeps of each suspended run, by run ID."""
+    journals: Mapping[str, Sequence[StepRecord]] = field(default_factory=dict[str, Sequence[StepRecord]])
+    """The journals of the suspended runs and of the explained run, by run ID."""
+    rejected: Sequence[MessageRecord] = ()
+    """The messages that the run's handler has rejected."""
     ahead: int = 0
     """The number of due runs that are ahead of the run in its queue."""
     longest: Run | None = None
@@ -127,20 +136,13 @@ async def load_snapshot(store: Store, runs: Sequence[Run]) -> RunSnapshot:
         workers=await load_workers(store, now),
         queues={queue.name: queue for queue in await store.queues.list(count_waiting=False)},
         limits={limit.key: limit for limit in await store.limits.exhausted(keys)} if keys else {},
-        open_waits=await _load_open_waits(store, runs, now),
+        journals=await _load_journals(store, [run for run in runs if run.state is RunState.SCHEDULED]),
     )
 
 
-async def _load_open_waits(store: Store, runs: Sequence[Run], now: datetime) -> dict[str, Sequence[StepRecord]]:
-    run_ids = [run.id for run in runs if run.state is RunState.SCHEDULED and run.attempt > 0]
-    if not run_ids:
-        return {}
-    open_waits: dict[str, Sequence[StepRecord]] = {}
-    for run_id, steps in zip(run_ids, await store.steps.list_for_runs(run_ids), strict=True):
-        pending = [step for step in steps.values() if not step.is_finished and not (step.due_at and step.due_at <= now)]
-        # The first entry decides the status, and a wait is more informative than a sleep.
-        open_waits[run_id] = sorted(pending, key=lambda step: not is_wait(step.name))
-    return open_waits
+async def _load_journals(store: Store, runs: Sequence[Run]) -> dict[str, Sequence[StepRecord]]:
+    run_ids = [run.id for run in runs if run.attempt > 0]
+    return dict(zip(run_ids, await store.journal.list_for_runs(run_ids), strict=True)) if run_ids else {}
 
 
 async def load_workers(store: Store, now: datetime) -> list[WorkerInfo]:
@@ -187,6 +189,12 @@ async def load_details(
     Returns:
         The extended snapshot.
     """
+    if run.state is not RunState.SUCCEEDED and run.id not in snapshot.journals:
+        snapshot = replace(snapshot, journals=await _load_journals(store, [run]))
+    journal = snapshot.journals.get(run.id, ())
+    if any(entry.kind is StepKind.WAIT for entry in journal):
+        messages = await store.inbox.list_for_run(run.id)
+        snapshot = replace(snapshot, rejected=[item for item in messages if item.state is MessageState.REJECTED])
     if run.state not in WAITING:
         if run.attempt <= 1:
             return snapshot
@@ -196,8 +204,7 @@ async def load_details(
     running = await list_running(store, None) if keys else ()
     longest = next(iter(await list_running(store, run.queue)), None)
     dependencies = await store.dependencies.list_for_runs([run.id]) if run.is_blocked else ()
-    open_waits = snapshot.open_waits.get(run.id, ())
-    awaited = [awaited_run_id(step.name) for step in open_waits if step.name.startswith(RUN_WAIT)]
+    awaited = [run_id for entry in find_open_entries(run, journal) for run_id in entry.awaited_runs]
     failed = dict(await store.dependencies.find_failed([run.id, *awaited])) if dependencies or awaited else {}
     if failed.get(run.id) in {dependency.depends_on_id for dependency in dependencies}:
         del failed[run.id]
@@ -258,6 +265,9 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
         if run.corruption is not None:
             yield "corrupt", f"Its row is corrupt ({run.corruption}). Fix the row or delete the run."
         yield from _explain_running(run, snapshot) if run.state is RunState.RUNNING else _explain_waiting(run, snapshot)
+    for message in snapshot.rejected[-MAX_REJECTIONS_SHOWN:]:
+        sender = "" if message.sender is None else f" from {message.sender}"
+        yield run.state.value, f"The message {message.name!r}{sender} was rejected: {first_line(message.reason)}"
     for sentence in describe_last_error(run):
         yield run.state.value, sentence
     if run.missing_key is not None:
@@ -267,6 +277,14 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     elif run.state in REOPENABLE:
         # The dashboard recognizes CLI hints by their leading backtick and omits them.
         yield run.state.value, "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
+        if (failure := find_handled_failure(snapshot.journals.get(run.id, ()))) is not None:
+            outcome = "failed" if failure.state is StepState.FAILED else "was canceled"
+            sentence = (
+                f"After {failure.name!r} {outcome}, the handler ran more operations, such as a compensation, so a "
+                f"retry keeps that outcome. To repeat it and everything after it, use "
+                f"`runs retry --from-step {shlex.quote(failure.name)}`, or name an earlier step that was undone."
+            )
+            yield run.state.value, sentence
 
 
 def _describe_finished(run: Run, resumptions: int) -> str:
@@ -297,11 +315,10 @@ def describe_last_error(run: Run) -> Iterator[str]:
 
 
 def _describe_dead_letter_reason(run: Run) -> str:
-    # Each recorded step resets the failure count. Lost workers do not count as failures.
-    total_failures = sum(error.name != "WorkerLost" for error in run.errors)
-    since = " since its last step" if total_failures > run.failures else ""
+    if run.reason == "exhausted" and run.errors and run.errors[-1].name == StepFailed.__name__:
+        return "a step has no tries left"
     descriptions = {
-        "exhausted": f"it failed {_format_times(run.max_attempts)}{since}",
+        "exhausted": f"it failed {_format_times(run.max_attempts)}",
         "permanent": "non-retryable error",
         "poison": "its worker died repeatedly while running it",
     }
@@ -322,11 +339,9 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
             rescue = f"It will be rescued within seconds ({workers}) and then wait for its next attempt."
         yield "lost", rescue
         return
-    status = "running" if run.cancel_requested_at is None else "canceling"
+    status = "running" if run.cancel_requested_at is None else CANCELING
     yield status, f"It has been running{duration}{attempt} on worker {owner.id}."
-    if run.cancel_requested_at is not None:
-        ago = format_duration(snapshot.now - run.cancel_requested_at)
-        yield status, f"Cancellation was requested {ago} ago. A handler can only be stopped at an `await`."
+    yield from _explain_cancellation(run, snapshot)
     if owner.last_heartbeat_at is not None:
         age = snapshot.now - owner.last_heartbeat_at
         lease = f"renewed the lease {format_duration(age)} ago (timeout: {DEAD_AFTER_SECONDS:g} s)"
@@ -335,8 +350,26 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
         yield status, f"Its worker {lease}."
 
 
+def _explain_cancellation(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    if run.cancel_requested_at is None:
+        return
+    journal = snapshot.journals.get(run.id, ())
+    force = "Use `runs cancel --force` to stop it immediately."
+    if any(entry.state is StepState.CANCELED for entry in journal):
+        progress = f"Its handler has received RunCanceled and is compensating. {force}"
+    elif run.state in WAITING:
+        progress = f"It will resume so that its handler can compensate. {force}"
+    elif journal:
+        progress = f"The running step finishes first, and then the handler can compensate. {force}"
+    else:
+        progress = "A handler can only be stopped at an `await`."
+    ago = format_duration(snapshot.now - run.cancel_requested_at)
+    yield CANCELING, f"Cancellation was requested {ago} ago. {progress}"
+
+
 def _explain_waiting(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     """Yield every obstacle to a waiting run, in the order listed in `Explanation`."""
+    yield from _explain_cancellation(run, snapshot)
     yield from _explain_timing(run, snapshot)
     queue = snapshot.queues.get(run.queue)
     if queue is not None and queue.is_paused:
@@ -366,33 +399,59 @@ def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
         if run.id in snapshot.failed_dependencies:
             failed_id = snapshot.failed_dependencies[run.id]
             yield "blocked", f"It is blocked by {failed_id}, which has failed and must be retried."
-    elif run.available_at > snapshot.now and snapshot.open_waits.get(run.id):
-        for step in snapshot.open_waits[run.id]:
-            yield _explain_wait(step, snapshot.failed_dependencies)
     elif run.available_at > snapshot.now:
-        delay = format_duration(run.available_at - snapshot.now)
-        due = f"due in {delay}, at {_format_time(run.available_at)}"
-        if run.state is RunState.RETRYING:
+        entries = _find_blocking_entries(run, snapshot)
+        # A retrying run has this status even if other branches are waiting.
+        is_retrying = run.state is RunState.RETRYING
+        if is_retrying or not entries:
+            due = f"due in {format_duration(run.available_at - snapshot.now)}, at {_format_time(run.available_at)}"
             failures = f"It has failed {_format_times(run.failures)}. " if run.failures else ""
-            yield "not due", f"{failures}The next attempt is {due}."
-        else:
-            yield "not due", f"It is {due}."
+            yield "not due", f"{failures}The next attempt is {due}." if is_retrying else f"It is {due}."
+        for entry in entries[:MAX_ENTRIES_SHOWN]:
+            yield _explain_entry(entry, snapshot.failed_dependencies)
+        if len(entries) > MAX_ENTRIES_SHOWN:
+            yield "not due", f"It is also blocked in {plural(len(entries) - MAX_ENTRIES_SHOWN, 'more operation')}."
 
 
-def _explain_wait(step: StepRecord, failed: Mapping[str, str]) -> tuple[str, str]:
-    deadline = "" if step.due_at is None else f" (times out at {_format_time(step.due_at)})"
-    if step.name.startswith(RUN_WAIT):
-        run_id = awaited_run_id(step.name)
-        sentence = f"It is waiting for run {run_id} to finish{deadline}."
-        if run_id in failed:
-            sentence += f" That run is blocked by {failed[run_id]}, which has failed and must be retried."
-        return AWAITING_RUN, sentence
-    if is_wait(step.name):
-        since = "" if step.at is None else f" since {_format_time(step.at)}"
-        sentence = f"It has been waiting for the message {message_name(step.name)!r}{since}{deadline}."
-        return AWAITING_MESSAGE, f"{sentence} Send the message with `runs send`."
-    until = "" if step.due_at is None else f" until {_format_time(step.due_at)}"
-    return SLEEPING, f"It is sleeping{until}."
+def _find_blocking_entries(run: Run, snapshot: RunSnapshot) -> list[StepRecord]:
+    """Return the open entries that are not due, starting with the most informative."""
+    entries = [
+        entry
+        for entry in find_open_entries(run, snapshot.journals.get(run.id, ()))
+        if (entry.kind is StepKind.WAIT if entry.due_at is None else entry.due_at > snapshot.now)
+    ]
+    return sorted(entries, key=lambda entry: (not entry.awaited_messages, entry.error is None, not entry.awaited_runs))
+
+
+def _explain_entry(entry: StepRecord, failed: Mapping[str, str]) -> tuple[str, str]:
+    if entry.kind is StepKind.WAIT:
+        return _explain_wait(entry, failed)
+    until = "" if entry.due_at is None else f" until {_format_time(entry.due_at)}"
+    if entry.kind is StepKind.SLEEP:
+        return SLEEPING, f"It is sleeping{until}."
+    if entry.error is None:
+        return SLEEPING, f"Step {entry.name!r} is snoozed{until}."
+    failures = f"Step {entry.name!r} has failed {_format_times(entry.failures)} and is backing off{until}."
+    return "not due", f"{failures} Its last try raised {entry.error.name}: {first_line(entry.error.message)}"
+
+
+def _explain_wait(entry: StepRecord, failed: Mapping[str, str]) -> tuple[str, str]:
+    sources = [f"the message {name!r}" for name in entry.awaited_messages]
+    sources += [f"run {run_id} to finish" for run_id in entry.awaited_runs]
+    if len(sources) > MAX_ENTRIES_SHOWN:
+        sources[MAX_ENTRIES_SHOWN:] = [plural(len(sources) - MAX_ENTRIES_SHOWN, "other source")]
+    awaited = " or ".join(sources) or entry.name
+    deadline = "" if entry.due_at is None else f" (times out at {_format_time(entry.due_at)})"
+    blocked = "".join(
+        f" Run {run_id} is blocked by {failed[run_id]}, which has failed and must be retried."
+        for run_id in entry.awaited_runs[:MAX_ENTRIES_SHOWN]
+        if run_id in failed
+    )
+    if not entry.awaited_messages:
+        return AWAITING_RUN, f"It is waiting for {awaited}{deadline}.{blocked}"
+    since = "" if entry.started_at is None else f" since {_format_time(entry.started_at)}"
+    sentence = f"It has been waiting for {awaited}{since}{deadline}.{blocked}"
+    return AWAITING_MESSAGE, f"{sentence} Send the message with `runs send`."
 
 
 def _describe_dependency(dependency: Dependency) -> str:

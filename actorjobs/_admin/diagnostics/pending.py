@@ -8,12 +8,12 @@ from functools import cache
 from typing import Final
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
+from actorjobs._codec.encryption import missing_key_error
+from actorjobs._jobs.durable.types import StepTypes, has_user_value
 from actorjobs._jobs.registry import Registry
-from actorjobs._jobs.steps.names import has_user_value
-from actorjobs._jobs.steps.types import StepTypes
+from actorjobs._model.journal import StepKind, StepRecord
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Run, RunFilter, RunState, StepRecord
+from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs.errors import PayloadInvalid
 
@@ -77,18 +77,15 @@ async def check_pending(
 
     @cache
     def get_step_types(job: str) -> StepTypes:
-        definition = registry.jobs[job]
-        return StepTypes(definition.handler, definition.messages)
+        return StepTypes(registry.jobs[job])
 
     async for run, steps in _iter_pending(store):
-        reason = _find_incompatibility(registry, run)
+        reason = _find_incompatibility(registry, run, steps)
         for step in filter(has_user_value, steps if reason is None else ()):
-            if step.result is not None and is_encrypted(step.result):
-                reason = str(missing_key_error(parse_key_id(step.result)))
             reason = reason or get_step_types(run.job).find_incompatibility(step)
             if not get_step_types(run.job).find_codecs(step):
-                names = {*unchecked.get(run.job, ()), step.name.partition("#")[0]}
-                unchecked[run.job] = sorted(names)[:MAX_UNCHECKED]
+                name = step.name if step.kind is StepKind.STEP else step.source or ""
+                unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
         checked += 1
         if on_progress is not None and checked % PAGE_SIZE == 0:
             on_progress(checked)
@@ -115,13 +112,13 @@ async def _iter_pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepR
         page = await store.runs.list(RunFilter(state=PENDING), limit=PAGE_SIZE, cursor=cursor, oldest_first=True)
         cursor = page.cursor
         is_first = False
-        started_ids = [run.id for run in page if run.attempt]
-        steps = dict(zip(started_ids, await store.steps.list_for_runs(started_ids) if started_ids else (), strict=True))
-        for run in page:
-            yield run, list(steps.get(run.id, {}).values())
+        # Even a run that has not started can have a journal, if it is a replay.
+        journals = await store.journal.list_for_runs([run.id for run in page]) if page.runs else ()
+        for run, steps in zip(page, journals, strict=True):
+            yield run, steps
 
 
-def _find_incompatibility(registry: Registry, run: Run) -> str | None:
+def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepRecord]) -> str | None:
     """Return the reason why this code cannot perform the run, or `None` if it can.
 
     The reason never includes a payload value.
@@ -131,8 +128,11 @@ def _find_incompatibility(registry: Registry, run: Run) -> str | None:
     definition = registry.jobs[run.job]
     if run.version > definition.version:
         return f"newer version: this code supports up to version {definition.version}"
-    if run.missing_key is not None:
-        return str(missing_key_error(run.missing_key))
+    if steps and not definition.is_durable:
+        return "not durable: the run has a journal, but the handler does not take a DurableContext"
+    missing_key = run.missing_key or next((step.missing_key for step in steps if step.missing_key), None)
+    if missing_key is not None:
+        return str(missing_key_error(missing_key))
     if run.is_blocked:
         return None  # The payload may be incomplete until the run is unblocked.
     constructor_args = encode(dict(run.constructor_args)) if run.constructor_args else None

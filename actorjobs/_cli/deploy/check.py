@@ -11,6 +11,7 @@ from actorjobs._cli.app_loader import load_app
 from actorjobs._cli.connection import AppArgument, JsonOption
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
+from actorjobs._jobs.durable.lint import IGNORE_COMMENT, lint
 from actorjobs._runtime import PendingReport, Runtime
 from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
@@ -28,11 +29,13 @@ def check(
 ) -> None:
     """Check that the application is compatible with its settings and its store.
 
-    Exits with status 1 if it is not.
+    Also checks the source code of durable handlers for common mistakes. To suppress a
+    finding, end its line with `# actorjobs: ignore`. Exits with status 1 on any error.
     """
     runtime = load_app(app_name)
     report, outdated = asyncio.run(_check(runtime, against_pending=against_pending))
     startup_errors = runtime.startup_errors
+    violations = lint({job.name: job for job in map(runtime.definition, runtime.job_names)}.values())
     if outdated is not None:
         print_error(f"Warning: {outdated}. {ADVICE}")
     for job, names in report.unchecked.items():
@@ -41,12 +44,19 @@ def check(
         jobs = runtime.job_names
         queues = sorted(runtime.declared_queues)
         results = {"startup_errors": startup_errors, "checked": report.checked, "incompatible": report.incompatible}
-        print_json({"jobs": jobs, "queues": queues, **results})
+        print_json({"jobs": jobs, "queues": queues, **results, "violations": violations})
     else:
         _print_report(runtime, report, against_pending=against_pending, outdated=outdated is not None)
         for component, error in startup_errors.items():
             print_error(f"Error: {component} will be disabled: {error}")
-    if report.incompatible or startup_errors:
+        for violation in violations:
+            print_error(f"{violation.path}:{violation.line}: {violation.message}")
+        if violations:
+            print_error(
+                f"Error: Found {plural(len(violations), 'mistake')} in handlers. "
+                f"To suppress a false positive, end its line with `{IGNORE_COMMENT}`."
+            )
+    if report.incompatible or startup_errors or violations:
         raise typer.Exit(1)
 
 

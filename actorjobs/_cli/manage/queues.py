@@ -9,11 +9,12 @@ import typer
 
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
-from actorjobs._cli.output import print_list
+from actorjobs._cli.output import print_error, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._runtime import Runs
 from actorjobs._store.records import QueueInfo
+from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="List, pause, resume, scale and purge queues.", no_args_is_help=True)
@@ -65,12 +66,36 @@ def purge(
     name: Name,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the waiting runs.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    half_finished: Annotated[
+        bool, typer.Option("--include-half-finished", help="Also delete durable runs that have already started.")
+    ] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete all waiting runs in a queue, due or not. Running runs continue."""
+    """Delete all waiting runs in a queue, due or not. Running runs continue.
+
+    A durable run that is sleeping or waiting is half-finished, and deleting it skips its
+    compensation. Such runs are kept unless you confirm separately or pass
+    --include-half-finished.
+    """
     waiting = Selection(queue=name, state=sorted(WAITING), dry_run=dry_run, yes=yes)
-    change("delete", waiting, Runs.delete, Runs.delete_many, app_name, as_json)
+    has_journal = None if half_finished or _confirm_half_finished(waiting, app_name) else False
+    change("delete", waiting, Runs.delete, Runs.delete_many, app_name, as_json, has_journal=has_journal)
+
+
+def _confirm_half_finished(waiting: Selection, app_name: str | None) -> bool:
+    """Report the selected runs that have a journal, and ask whether to delete them."""
+    count = with_client(
+        app_name, lambda runtime: runtime.runs.delete_many(**waiting.bulk_options(), has_journal=True, dry_run=True)
+    ).matched
+    if not count:
+        return False
+    runs = plural(count, "half-finished durable run")
+    print_error(f"Queue {waiting.queue} has {runs}. Unlike `runs cancel`, deleting a run skips its compensation.")
+    if waiting.yes or waiting.dry_run:
+        print_error("Half-finished runs are kept. Pass --include-half-finished to delete them.")
+        return False
+    return typer.confirm(f"Include the {runs}?", err=True)
 
 
 def _print_queues(queues: Sequence[QueueInfo], as_json: bool) -> None:

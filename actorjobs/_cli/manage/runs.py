@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Annotated, Any
 
+import orjson
 import typer
 
 from actorjobs import _codec as codec
 from actorjobs._admin.diagnostics.explain import (
     AWAITING_MESSAGE,
     AWAITING_RUN,
+    CANCELING,
     SLEEPING,
     find_resumptions,
     first_line,
     format_resumptions,
 )
 from actorjobs._admin.filters import parse_time
+from actorjobs._admin.messages import DEFAULT_EXPIRY
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client, with_run
 from actorjobs._cli.manage.tail import tail
 from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
+from actorjobs._jobs.options.spec import check_text
+from actorjobs._model.journal import MessageRecord, RunKey, StepKind, StepRecord, StepState
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 from actorjobs._runtime import Explanation, Runs, Runtime
-from actorjobs._runtime.redaction import RedactorRegistry, redact_runs
+from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry, redact_runs
+from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="List, show and change runs.", no_args_is_help=True)
@@ -77,7 +83,11 @@ def list_runs(
 
 def _awaits_event(run: Run, status: str) -> bool:
     """Return `True` if an event resumes the run, so `available_at` is only a bound."""
-    return run.is_blocked or status in (AWAITING_MESSAGE, AWAITING_RUN)
+    return (
+        run.is_blocked
+        or status in (AWAITING_MESSAGE, AWAITING_RUN)
+        or (status == CANCELING and run.state is RunState.SCHEDULED)
+    )
 
 
 def _format_row(run: Run, status: str) -> Sequence[object]:
@@ -92,31 +102,38 @@ def _format_row(run: Run, status: str) -> Sequence[object]:
 
 
 @app.command()
-def show(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Show a run with its attempts and its history."""
+def show(
+    run_id: RunId,
+    limit: Annotated[
+        int, typer.Option(min=1, help="Show at most this many steps, and this many messages.")
+    ] = MAX_SHOWN_RECORDS,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show a run with its steps, messages, attempts and history."""
 
-    async def work(runtime: Runtime, run_id: str) -> tuple[Run, str, Mapping[str, Any], Sequence[Run]]:
+    async def work(runtime: Runtime, run_id: str) -> tuple[Run, str, JournalView, Mapping[str, Any], Sequence[Run]]:
         runs = runtime.runs
         run = await runs.get(run_id)
         children = await runs.list(parent=run_id, since=run.inserted_at, limit=MAX_CHILDREN)
-        redactor = (await RedactorRegistry(runtime).refresh()).for_run(run)
-        steps = await runs.steps(run_id) if run.attempt else ()
+        redactors = await RedactorRegistry(runtime).refresh()
+        steps, messages = await runs.steps(run_id), await runs.messages(run_id)
+        redactor = redactors.for_journal(run, steps, messages)
+        journal = redactors.redact_journal(run, steps, messages, limit)
         details = {
-            "steps": [
-                {"name": step.name, "at": step.at, "until": None if step.is_finished else step.due_at} for step in steps
-            ],
             "attempts": [redactor.attempt(attempt) for attempt in await runs.attempts(run_id)],
             "history": [redactor.entry(entry) for entry in await runs.history(run_id)],
         }
         status = (await runs.statuses([run]))[run.id]
-        return redactor.run(run), status, details, await redact_runs(runtime, children)
+        return redactor.run(run), status, journal, details, await redact_runs(runtime, children)
 
-    run, status, details, children = with_run(app_name, run_id, work)
+    run, status, journal, details, children = with_run(app_name, run_id, work)
     if as_json:
-        print_json({"run": run, "status": status, **details, "children": children})
+        steps = [asdict(step) | {"tries": _count_tries(step)} for step in journal.steps]
+        print_json({"run": run, "status": status, **journal._asdict(), "steps": steps, **details, "children": children})
         return
     print_status(run, status, len(find_resumptions(details["attempts"], run.attempt)))
-    print_run(run, **details, status=status)
+    print_run(run, **details, journal=journal, status=status)
     if children:
         rows = [(child.id, child.job, child.state) for child in children]
         print_table("Child runs (newest first)", ("run", "job", "state"), rows)
@@ -127,21 +144,23 @@ def print_run(
     run: Run,
     attempts: Sequence[Attempt],
     history: Sequence[HistoryEntry],
-    steps: Sequence[Mapping[str, Any]] = (),
     *,
+    journal: JournalView | None = None,
     status: str = "",
 ) -> None:
-    """Print a run, its steps, its attempts and its history as tables."""
+    """Print a run, its journal, its attempts and its history as tables."""
     resumptions = find_resumptions(attempts, run.attempt)
     fields: dict[str, Any] = {name: getattr(run, name) for name in Run.__slots__ if name not in ("errors", "id")}
     if _awaits_event(run, status):
         del fields["available_at"]
+    if run.generation == 1:
+        del fields["generation"]
     if run.attempt in resumptions:
         fields["attempt"] = f"{run.attempt} (resumed)"
     rows = [(name, value) for name, value in fields.items() if value not in (None, (), {})]
     print_table("", ("field", "value"), rows)
-    if steps:
-        print_table("Steps", ("step", "recorded", "until"), [tuple(step.values()) for step in steps])
+    if journal is not None:
+        _print_journal(journal)
     print_table(
         "Attempts",
         ("attempt", "outcome", "started", "finished", "actor", "error"),
@@ -152,6 +171,49 @@ def print_run(
         ("at", "event", "state", "attempt", "detail"),
         [_format_entry(entry, resumptions) for entry in history],
     )
+
+
+def _print_journal(journal: JournalView) -> None:
+    if journal.steps:
+        print_table("Steps", ("step", "state", "tries", "at", "result", "error"), map(_format_step, journal.steps))
+    if journal.omitted_steps:
+        print_line(f"{plural(journal.omitted_steps, 'more step')} not shown. Increase --limit to see more.")
+    if journal.messages:
+        columns = ("message", "state", "sender", "at", "value", "reason")
+        print_table("Messages", columns, map(_format_message, journal.messages))
+    if journal.omitted_messages:
+        print_line(f"{plural(journal.omitted_messages, 'more message')} not shown. Increase --limit to see more.")
+
+
+def _count_tries(step: StepRecord) -> int | None:
+    return step.tries if step.kind in (StepKind.STEP, StepKind.DISPATCH) else None
+
+
+def _format_step(step: StepRecord) -> Sequence[object]:
+    parts: list[str] = []
+    if step.missing_key is not None:
+        parts.append(f"encrypted with the missing key {step.missing_key}")
+    elif step.other_run is not None:
+        parts.append(f"run {step.other_run}")
+    elif step.state is StepState.DONE and step.kind is not StepKind.SLEEP:
+        has_timed_out = step.kind is StepKind.WAIT and step.source is None
+        parts.append("timed out" if has_timed_out else _format_value(step.result))
+    if step.checkpoint is not None:
+        parts.append(f"checkpoint {_format_value(step.checkpoint)}")
+    if step.state is StepState.PENDING and step.due_at is not None:
+        parts.append(f"until {step.due_at:%Y-%m-%d %H:%M:%S}Z")
+    error = "" if step.error is None else _format_error(step.error)
+    return step.name, step.state, _count_tries(step), step.at, ", ".join(parts), error
+
+
+def _format_message(message: MessageRecord) -> Sequence[object]:
+    key = message.missing_key
+    value = _format_value(message.value) if key is None else f"encrypted with the missing key {key}"
+    return message.name, message.state, message.sender, message.sent_at, value, first_line(message.reason)
+
+
+def _format_value(value: Any) -> str:
+    return first_line(orjson.dumps(value, default=str).decode())
 
 
 def print_status(run: Run, status: str, resumptions: int = 0) -> None:
@@ -214,10 +276,23 @@ def explain(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = Fal
 @app.command()
 @selects_runs
 def cancel(
-    selection: Selection, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False
+    selection: Selection,
+    children: Annotated[
+        bool, typer.Option("--children", help="Also cancel the runs that it has dispatched. Requires a run ID.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Stop durable runs without letting them compensate.")] = False,
+    reason: Reason = None,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
 ) -> None:
-    """Cancel one run, or all waiting and running runs that match a filter."""
-    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, reason=reason, by=BY)
+    """Cancel one run, or all waiting and running runs that match a filter.
+
+    A durable run that has started receives RunCanceled, so that it can compensate.
+    """
+    options = {"reason": reason, "by": BY, "force": force} | check_single_run_options(
+        selection, children=children or None
+    )
+    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, **options)
 
 
 @app.command()
@@ -273,22 +348,45 @@ async def replay_one(runs: Runs, run_id: str, **options: Any) -> Run:
 
 @app.command()
 def send(
-    run_id: RunId,
+    run: Annotated[str, typer.Argument(help="The run ID or its suffix. With --job, the run's idempotency key.")],
     name: Annotated[str, typer.Argument(help="The name of the message that the handler waits for.")],
     value: Annotated[str, typer.Argument(help="The message, as JSON.")] = "null",
     key: Annotated[
         str | None, typer.Option(help="An idempotency key. Later messages with this key are ignored.")
     ] = None,
+    job: Annotated[
+        str | None, typer.Option(help="Address the run of this job that has the idempotency key RUN.")
+    ] = None,
+    tenant: Annotated[str | None, typer.Option(help="The tenant of the run. Requires --job.")] = None,
     app_name: AppOption = None,
 ) -> None:
-    """Send a message to a run. The message is kept until the handler waits for it."""
+    """Send a message to a run. The message is kept until the handler waits for it.
+
+    With --job, the message can be sent before the run is dispatched.
+    """
     message = codec.parse(value)
+    if tenant is not None and job is None:
+        raise InvalidOption("--tenant requires --job and cannot be used with a run ID.")
 
-    async def work(runtime: Runtime, run_id: str) -> str:
-        await runtime.runs.send(run_id, name, message, key=key)
-        return run_id
+    async def work(runtime: Runtime) -> str | None:
+        if job is None:
+            run_id = await runtime.runs.find(run)
+            await runtime.runs.send(run_id, name, message, key=key)
+            return run_id
+        address = RunKey(job=job, key=check_text(run, "The idempotency key", 255), tenant=tenant)
+        aliases: Sequence[str] = ()
+        if runtime.job_names:  # Without an application, the job's name cannot be checked.
+            definition = runtime.definition(job)
+            address = replace(address, job=definition.name, queue=definition.queue)
+            aliases = tuple(definition.aliases)
+        await runtime.runs.send(address, name, message, key=key)
+        return await runtime.store.inbox.find_by_key(address, aliases)
 
-    print_line(f"Sent the message to run {with_run(app_name, run_id, work)}.")
+    run_id = with_client(app_name, work)
+    if run_id is None:
+        print_line(f"No run of {job} has this key yet. The message is kept for {plural(DEFAULT_EXPIRY.days, 'day')}.")
+    else:
+        print_line(f"Sent the message to run {run_id}.")
 
 
 @app.command()

@@ -85,7 +85,8 @@ def cancel(
 def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> None:
     """Write a tenant's runs to standard output as JSON Lines.
 
-    Each run includes its attempts, steps and history.
+    Each run includes its attempts, steps, messages and history. Messages that were sent
+    to a key that no run has yet follow on their own lines.
     """
     if dry_run:
         _print_counts(name, app_name, as_json=False)
@@ -96,6 +97,11 @@ def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> N
         async for record in runtime.runs.export(tenant=name):
             print_json(record)
             count += 1
+        after = ""
+        while early := await runtime.store.inbox.list_early(name, after):
+            for address, message in early:
+                print_json({"job": address.job, "run_key": address.key, "message": message})
+            after = early[-1][1].id
         return count
 
     print_error(f"Exported {plural(with_client(app_name, work), 'run')}.")
@@ -109,7 +115,7 @@ def purge(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete a tenant's schedules, batches and runs, except running runs.
+    """Delete a tenant's schedules, batches, messages and runs, except running runs.
 
     Payloads, results and history are deleted with the runs. Schedules that are declared
     in code are recreated when the next worker starts.
@@ -124,7 +130,11 @@ def purge(
         shared = await runtime.store.batches.count_shared(name)
         if shared:
             summary += f", and {plural(shared, 'unsuccessful run')} from other batches"
-        if (schedules or batches or shared) and not dry_run:
+        messages = await runtime.store.inbox.count_early(name)
+        if messages:
+            summary += f", and {plural(messages, 'undelivered message')}"
+        has_related = bool(schedules or batches or shared or messages)
+        if has_related and not dry_run:
             # Delete the batches first. If their runs were deleted first, the batches
             # would succeed and dispatch their `then` callbacks.
             if not yes:
@@ -133,7 +143,10 @@ def purge(
                 await runtime.schedules.delete(schedule)
             await runtime.store.batches.delete_for_tenant(name)
             await runtime.audit.record_done("delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name)
-        return summary if schedules or batches or shared else None
+            if messages:
+                deleted = plural(await runtime.store.inbox.delete_early(name), "message")
+                await runtime.audit.record_done("delete", f"{deleted} of tenant {name}", tenant=name)
+        return summary if has_related else None
 
     summary = with_client(app_name, delete_related)
     if summary:

@@ -31,12 +31,14 @@ from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests, terminate
 from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
 from actorjobs._isolation.import_names import import_object, load_main
+from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import ForwardingHandler, set_levels
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
-from actorjobs._isolation.steps import PipeSteps
-from actorjobs._jobs import Definition, JobContext, get_definition
+from actorjobs._jobs import Definition, DurableContext, JobContext, get_definition
 from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.durable.context import attach_journal
+from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid
@@ -153,21 +155,21 @@ class Child:
         variables = self._variables.copy()
         tracer = self._get_tracer(message)
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
-        claimed_at = datetime.fromisoformat(message["claimed_at"])
-        steps = PipeSteps(requests, claimed_at, is_cancelable=definition.is_async, is_replay=message["is_replay"])
-        ctx = build_context(
-            message, definition, app=self._app, backend=PipeBackend(requests, lambda: steps), dispatcher=dispatcher
-        )
-        steps.ctx = ctx
+        backend = PipeJournal(requests, datetime.fromisoformat(message["claimed_at"]))
+        inserted_at = datetime.fromisoformat(message["inserted_at"])
+        ctx = build_context(message, definition, app=self._app, backend=PipeBackend(requests), dispatcher=dispatcher)
+        if isinstance(ctx, DurableContext):
+            backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, inserted_at))
         if tracer is not None:
             variables.run(tracer.attach_context, message["trace"])
         work = self._handle(definition, message, ctx, dispatcher)
-        task = start_task(work, name=ctx.run_id, context=variables)
-        steps.task = task
+        task = backend.task = start_task(work, name=ctx.run_id, context=variables)
         await asyncio.wait({task})
-        if steps.suspension is not None:
-            return steps.suspension
+        backend.close()
+        internals = ContextInternals(ctx)
         result = asyncio.CancelledError() if task.cancelled() else task.result()
+        if internals.supervisor is not None:
+            result = internals.supervisor.conclude(result)
         if isinstance(result, AttemptResult):
             return result
         self._should_recycle |= is_resource_error(result)
@@ -175,14 +177,12 @@ class Child:
         def backoff_override(failures: int, error: BaseException) -> float | None:
             return definition.backoff_override(failures, error, message["constructor_args"])
 
-        internals = ContextInternals(ctx)
-        since = internals.last_progress_at or datetime.fromisoformat(message["inserted_at"])
         budget = RetryBudget(
             retry=decode_retry(message, definition),
             backoff_override=backoff_override,
             random=lambda: float(message["jitter"]),
             failures=ctx.failures,
-            elapsed=(steps.now() - since).total_seconds(),
+            elapsed=(backend.now() - (internals.last_progress_at or inserted_at)).total_seconds(),
         )
         return internals.redact(classify(result, None, budget))
 
@@ -205,6 +205,18 @@ class Child:
         except PayloadInvalid as error:
             return error
         return await handle(definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread)
+
+
+def _journal_options(message: Message, definition: Definition, inserted_at: datetime) -> JournalOptions:
+    return JournalOptions(
+        definition=definition,
+        retry=decode_retry(message, definition),
+        timeout=message["timeout"],
+        inserted_at=inserted_at,
+        is_new=message["context"]["attempt"] == 1 and not message["is_replay"],
+        payload=message["payload"],
+        constructor_args=message["constructor_args"],
+    )
 
 
 def _exit_with_parent(parent: int) -> None:

@@ -18,8 +18,7 @@ from actorjobs._isolation import request_handler
 from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
 from actorjobs._jobs import Batch
 from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
-from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, accept_once
-from actorjobs._jobs.steps.runner import StepBackend
+from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, with_step_key, with_step_keys
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._tasks import portal_loop, run_on_loop
@@ -207,8 +206,7 @@ def terminate() -> None:
 class PipeBackend:
     """The backend that saves progress and checkpoints through the worker."""
 
-    def __init__(self, requests: Requests, steps: Callable[[], StepBackend]) -> None:
-        self.steps = steps
+    def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self._loop = portal_loop()
 
@@ -243,15 +241,12 @@ class PipeDispatcher:
         return (await self.accept_many([envelope], tx=tx))[0]
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        async def accept(pending: Sequence[Envelope]) -> Sequence[Accepted]:
-            encoded = [_encode_envelope(envelope, tx) for envelope in pending]
-            results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
-            return [Accepted(**result) for result in results]
-
-        return await accept_once(envelopes, accept)
+        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
+        results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
+        return [Accepted(**result) for result in results]
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        encoded = _encode_envelope(envelope, tx)
+        encoded = _encode_envelope(with_step_key(envelope), tx)
         if self._requests.pipe.is_loop_thread:
             raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")
         return Accepted(**self._requests.send("accept", envelopes=[encoded], trace=self._trace).result()[0])
@@ -284,8 +279,11 @@ class PipeReader:
     async def wait(self, run_id: str, timeout: float | None) -> Run:
         return request_handler.decode_run(await self._requests.request("wait", run_id=run_id, timeout=timeout))
 
-    async def cancel(self, run_id: str, *, reason: str | None = None) -> Run:
-        return request_handler.decode_run(await self._requests.request("cancel", run_id=run_id, reason=reason))
+    async def cancel(
+        self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
+    ) -> Run:
+        options = {"reason": reason, "children": children, "force": force}
+        return request_handler.decode_run(await self._requests.request("cancel", run_id=run_id, **options))
 
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))

@@ -7,7 +7,6 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._engine.invoke import build_result, with_middleware
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
@@ -18,6 +17,7 @@ from actorjobs._jobs.dispatch.routing import bind_handler
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
 from actorjobs._model.run import Outcome
+from actorjobs._support.framework_hooks import call_with_hooks
 
 
 class AttemptFailed(Exception):
@@ -42,7 +42,7 @@ class ChildProcessRunner:
     async def run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:
         """Return the handler's result or error. The child validates the payload."""
         ctx = attempt.ctx
-        bind_handler(ContextInternals(ctx), self._dispatcher, local=False)
+        bind_handler(ContextInternals(ctx), self._dispatcher)
         perform = partial(self._pool.perform, definition, attempt.claim, ctx, attempt.child_started)
         if not self._middleware:
             return await perform()

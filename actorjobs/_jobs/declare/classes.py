@@ -11,14 +11,21 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter
 from types import MethodType
-from typing import Any, ClassVar, Final, Generic, Literal, ParamSpec, cast, dataclass_transform
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, ParamSpec, cast, dataclass_transform
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
-from actorjobs._jobs.context import JobContext, call_directly
-from actorjobs._jobs.declare.signature import get_type_arguments, is_payload, resolve, unknown_type_error
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.declare.direct_calls import call_directly
+from actorjobs._jobs.declare.signature import (
+    get_type_arguments,
+    is_payload,
+    resolve,
+    takes_durable_context,
+    unknown_type_error,
+)
 from actorjobs._jobs.definition import Definition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import (
     ChainLink,
@@ -29,6 +36,7 @@ from actorjobs._jobs.dispatch.request import (
     with_queue,
 )
 from actorjobs._jobs.dispatch.routing import running_handler
+from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
@@ -41,6 +49,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._model.journal import RunKey
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.tracestate import Relation
@@ -55,6 +64,7 @@ Fields = ParamSpec("Fields")
 P2 = TypeVar("P2", bound=BaseModel)
 R2 = TypeVar("R2")
 
+MYPY: Final = False
 _LOGGER = logging.getLogger("actorjobs.job")
 
 
@@ -123,6 +133,7 @@ class Job(Generic[P, R, C]):
     plaintext_fields: ClassVar[Sequence[str]] = ()
     version: ClassVar[int] = 1
     messages: ClassVar[Mapping[str, Any] | None] = None
+    deadline: ClassVar[Duration | None] = None
     isolation: ClassVar[Isolation | None] = None
     on_lease_loss: ClassVar[OnLeaseLoss] = "cancel"
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
@@ -140,22 +151,29 @@ class Job(Generic[P, R, C]):
         if inspect.isfunction(cls.__dict__.get("perform")):
             setattr(cls, "perform", _Perform(cls.__dict__["perform"]))  # noqa: B010
 
-    def perform(self, payload: P, ctx: JobContext[C], /) -> R | Coroutine[Any, Any, R]:
-        """Perform one attempt of a run. Every concrete job must implement this method.
+    if MYPY:  # mypy checks an override against every base class, so this must allow for `DurableJob`.
 
-        An `async def` method runs on the event loop, and a `def` method runs in a
-        thread. An exception fails the attempt, and the retry policy decides what
-        happens next. Raise `Snooze`, `RetryLater`, `Fail`, or `Cancel` to choose the
-        outcome yourself.
+        def perform(self, payload: P, ctx: DurableContext[C], /) -> R | Coroutine[Any, Any, R]:
+            raise NotImplementedError
 
-        Args:
-            payload: The validated payload.
-            ctx: The context of the attempt.
+    else:
 
-        Returns:
-            The run's result, which is stored as JSON (up to 256 KiB).
-        """
-        raise NotImplementedError(f"{type(self).__name__} does not implement perform().")
+        def perform(self, payload: P, ctx: JobContext[C], /) -> R | Coroutine[Any, Any, R]:
+            """Perform one attempt of a run. Every concrete job must implement this method.
+
+            An `async def` method runs on the event loop, and a `def` method runs in a
+            thread. An exception fails the attempt, and the retry policy decides what
+            happens next. Raise `Snooze`, `RetryLater`, `Fail`, or `Cancel` to choose
+            the outcome yourself.
+
+            Args:
+                payload: The validated payload.
+                ctx: The context of the attempt.
+
+            Returns:
+                The run's result, which is stored as JSON (up to 256 KiB).
+            """
+            raise NotImplementedError(f"{type(self).__name__} does not implement perform().")
 
     def backoff(self, failures: int, error: BaseException) -> Duration | None:
         """Compute the delay before the next attempt. Override this for custom backoff.
@@ -372,6 +390,21 @@ class Job(Generic[P, R, C]):
         definition = get_class_definition(cls)
         return RunHandle(run_id, job=definition.name, decode=definition.decode_result)
 
+    @classmethod
+    def key(cls, key: str) -> RunKey:
+        """Return the address of the run that has, or will have, an idempotency key.
+
+        Args:
+            key: The `idempotency_key` of the dispatch, from 1 to 255 characters.
+
+        Returns:
+            An address for `Runs.send`. The run's existence is not checked.
+
+        Raises:
+            InvalidOption: `key` is invalid.
+        """
+        return Dispatchable[P, R](get_class_definition(cls)).key(key)
+
 
 _RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS}
 
@@ -395,7 +428,8 @@ class ClassDefinition(Definition):
         return self.cls.perform
 
     def invoke(self, bound: Any, constructor_args_json: str | None, ctx: JobContext[Any]) -> Any:
-        return self.cls(**self.constructor_args(constructor_args_json)).perform(bound, ctx)
+        job: Any = self.cls(**self.constructor_args(constructor_args_json))
+        return job.perform(bound, ctx)
 
     def backoff_override(self, failures: int, error: BaseException, constructor_args_json: str | None) -> float | None:
         """Call the job's `backoff`. If that fails, log a warning and return `None`."""
@@ -419,7 +453,9 @@ class _Perform:
         if instance is None:
             return self.function
         method = MethodType(self.function, instance)
-        return method if running_handler.get() is not None else partial(call_directly, method)
+        if running_handler.get() is not None:
+            return method
+        return partial(call_directly, getattr(instance, "definition", None), method)
 
 
 def _dispatchable(
@@ -472,6 +508,7 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
         constructor=constructor,
         cls=cls,
         is_async=inspect.iscoroutinefunction(cls.perform),
+        is_durable=issubclass(cls, DurableJob) or takes_durable_context(cls.perform, local_names),
     )
     type.__setattr__(cls, "_own_definition", definition)
 
@@ -521,3 +558,25 @@ def _to_parameter(cls: type[Any], field: dataclasses.Field[Any], local_names: Ma
     elif field.default_factory is not dataclasses.MISSING:
         default = field.default_factory()
     return Parameter(field.name, Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+
+
+class DurableJob(Job[P, R, C]):
+    """The base class for class-based jobs with durable steps.
+
+    It is a `Job` whose `perform` method receives a `DurableContext`.
+
+    Example:
+        ```python
+        class Fulfill(aj.DurableJob[Order, None]):
+            name = "orders:fulfill"
+
+            async def perform(self, order: Order, ctx: aj.DurableContext) -> None:
+                await ctx.step("charge", charge, order)
+        ```
+    """
+
+    if TYPE_CHECKING:
+
+        def perform(self, payload: P, ctx: DurableContext[C], /) -> R | Coroutine[Any, Any, R]:  # pyright: ignore[reportIncompatibleMethodOverride]
+            """Perform one attempt of a run. See `Job.perform`."""
+            ...

@@ -9,7 +9,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, cast, overload
 
 from typing_extensions import TypeVar, Unpack
 
-from actorjobs._jobs.context import JobContext, call_directly
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.declare.direct_calls import call_directly
 from actorjobs._jobs.declare.signature import read_signature
 from actorjobs._jobs.definition import Definition, FunctionDefinition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
@@ -18,7 +19,7 @@ from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 
 Call = ParamSpec("Call")
 Returned = TypeVar("Returned")
-AppT = TypeVar("AppT")
+ContextT = TypeVar("ContextT", bound=JobContext[Any])
 
 
 class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
@@ -32,7 +33,7 @@ class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
 
     def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
         """Call the function directly, without creating a run."""
-        return cast("Returned", call_directly(self._function, *args, **kwargs))
+        return cast("Returned", call_directly(self.definition, self._function, *args, **kwargs))
 
     def __reduce__(self) -> str:
         return self._function.__qualname__  # Pickle by name, like a plain function.
@@ -73,8 +74,13 @@ class JobDecorator:
     # Type checkers pick the first matching overload, so models precede plain parameters and async precedes sync.
     @overload
     def __call__(  # type: ignore[overload-overlap]  # pyright: ignore[reportOverlappingOverload]
-        self, function: Callable[[P, JobContext[AppT]], Coroutine[Any, Any, R]], /
-    ) -> PayloadJob[P, R, [P, JobContext[AppT]], Coroutine[Any, Any, R]]: ...
+        self, function: Callable[[P, ContextT], Coroutine[Any, Any, R]], /
+    ) -> PayloadJob[P, R, [P, ContextT], Coroutine[Any, Any, R]]: ...
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[[ContextT, P], Coroutine[Any, Any, R]], /
+    ) -> PayloadJob[P, R, [ContextT, P], Coroutine[Any, Any, R]]: ...
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -82,9 +88,9 @@ class JobDecorator:
     ) -> PayloadJob[P, R, [P], Coroutine[Any, Any, R]]: ...
 
     @overload
-    def __call__(
-        self, function: Callable[Concatenate[JobContext[AppT], A], Coroutine[Any, Any, R]], /
-    ) -> ArgsJob[A, R, Concatenate[JobContext[AppT], A], Coroutine[Any, Any, R]]: ...
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[Concatenate[ContextT, A], Coroutine[Any, Any, R]], /
+    ) -> ArgsJob[A, R, Concatenate[ContextT, A], Coroutine[Any, Any, R]]: ...
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -92,17 +98,18 @@ class JobDecorator:
     ) -> ArgsJob[A, R, A, Coroutine[Any, Any, R]]: ...
 
     @overload
-    def __call__(
-        self, function: Callable[[P, JobContext[AppT]], R], /
-    ) -> PayloadJob[P, R, [P, JobContext[AppT]], R]: ...
+    def __call__(self, function: Callable[[P, ContextT], R], /) -> PayloadJob[P, R, [P, ContextT], R]: ...
+
+    @overload
+    def __call__(self, function: Callable[[ContextT, P], R], /) -> PayloadJob[P, R, [ContextT, P], R]: ...
 
     @overload
     def __call__(self, function: Callable[[P], R], /) -> PayloadJob[P, R, [P], R]: ...
 
     @overload
     def __call__(
-        self, function: Callable[Concatenate[JobContext[AppT], A], R], /
-    ) -> ArgsJob[A, R, Concatenate[JobContext[AppT], A], R]: ...
+        self, function: Callable[Concatenate[ContextT, A], R], /
+    ) -> ArgsJob[A, R, Concatenate[ContextT, A], R]: ...
 
     @overload
     def __call__(self, function: Callable[A, R], /) -> ArgsJob[A, R, A, R]: ...
@@ -132,7 +139,9 @@ class JobDecorator:
                 script=f"{function.__module__}:{function.__qualname__}",
                 options=self._options,
                 function=function,
-                takes_context=signature.takes_context,
+                takes_context=signature.context is not None,
+                is_context_first=signature.is_context_first,
+                is_durable=signature.is_durable,
                 is_async=inspect.iscoroutinefunction(function),
             )
         new_job: PayloadJob[Any, Any, ..., Any] | ArgsJob[..., Any, ..., Any]
@@ -151,8 +160,10 @@ def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
 
     Every parameter needs a type annotation, and the signature takes one of two forms:
 
-    - One Pydantic model, optionally followed by a `JobContext`: `(payload, ctx)`.
+    - One Pydantic model and an optional `JobContext`, in either order: `(payload, ctx)`.
     - Plain parameters, optionally preceded by a `JobContext`: `(ctx, user_id, locale)`.
+
+    To use durable steps, annotate the context as `DurableContext` instead.
 
     An `async def` handler runs on the event loop, and a `def` handler runs in a thread.
     Payloads and results are stored as JSON, up to 256 KiB each. Delivery is at least

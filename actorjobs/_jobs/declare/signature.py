@@ -6,6 +6,7 @@ import inspect
 import re
 import types
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from inspect import Parameter
 from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_origin, get_type_hints
@@ -13,12 +14,13 @@ from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_
 from pydantic import BaseModel
 
 from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._support.annotations import get_signature, resolve_alias
 from actorjobs.errors import InvalidOption
 
-_CONTEXT_ANNOTATION: Final = re.compile(r"""["']?(\w+\.)*JobContext(\[.*)?["']?""")
+_CONTEXT_ANNOTATION: Final = re.compile(r"""["']?(\w+\.)*(?P<kind>Job|Durable)Context(\[.*)?["']?""")
 _SIGNATURE_HINT: Final = (
-    "A handler takes either one Pydantic model, as in (payload) or (payload, ctx), "
+    "A handler takes either one Pydantic model, as in (payload), (payload, ctx), or (ctx, payload), "
     "or plain parameters with an optional ctx: JobContext first."
 )
 
@@ -29,8 +31,13 @@ class FunctionSignature:
 
     payload: Any | None
     parameters: tuple[Parameter, ...]
-    takes_context: bool
+    context: Parameter | None
+    is_context_first: bool
     result: Any
+
+    @property
+    def is_durable(self) -> bool:
+        return self.context is not None and _context_class(self.context.annotation) is DurableContext
 
 
 def read_signature(function: Any, local_names: Mapping[str, Any]) -> FunctionSignature:
@@ -65,8 +72,28 @@ def is_payload(annotation: Any) -> bool:
 
 
 def is_context(annotation: Any) -> bool:
-    """Return `True` for `JobContext` or `JobContext[...]`."""
-    return annotation is JobContext or get_origin(annotation) is JobContext
+    """Return `True` for `JobContext` and `DurableContext`, with or without arguments."""
+    return _context_class(annotation) is not None
+
+
+def takes_durable_context(method: Any, local_names: Mapping[str, Any]) -> bool:
+    """Return `True` if a `perform` method has a parameter of type `DurableContext`."""
+    for parameter in get_signature(method).parameters.values():
+        annotation = parameter.annotation
+        with suppress(Exception):  # The annotations of `perform` are optional, and may not resolve at runtime.
+            annotation = resolve(annotation, inspect.unwrap(method).__globals__, local_names)
+        if _context_class(annotation) is DurableContext:
+            return True
+    return False
+
+
+def _context_class(annotation: Any) -> type | None:
+    """Return the context class that an annotation names, even as an unresolved string."""
+    if isinstance(annotation, str):
+        match = _CONTEXT_ANNOTATION.fullmatch(annotation)
+        return match and (DurableContext if match["kind"] == "Durable" else JobContext)
+    kind = get_origin(annotation) or annotation
+    return kind if kind is JobContext or kind is DurableContext else None
 
 
 def resolve(annotation: Any, module: Mapping[str, Any], local_names: Mapping[str, Any]) -> Any:
@@ -109,9 +136,8 @@ def _resolve_parameter(parameter: Parameter, function: Any, local_names: Mapping
         return parameter.replace(annotation=resolve(parameter.annotation, function.__globals__, local_names))
     except NameError as error:
         # The type of `ctx.app` is often imported under `if TYPE_CHECKING:` and is not needed at runtime.
-        annotation = parameter.annotation
-        if is_context(annotation) or (isinstance(annotation, str) and _CONTEXT_ANNOTATION.fullmatch(annotation)):
-            return parameter.replace(annotation=JobContext)
+        if is_context(parameter.annotation):
+            return parameter.replace(annotation=_context_class(parameter.annotation))
         raise unknown_type_error(f"parameter {parameter.name!r}", error) from None
 
 
@@ -129,11 +155,15 @@ def _read_payload(parameters: list[Parameter], payload: Parameter, result: Any) 
     rest = [parameter for parameter in parameters if parameter is not payload]
     if any(not is_context(parameter.annotation) for parameter in rest) or len(rest) > 1:
         raise InvalidOption(f"A model cannot be combined with other parameters. {_SIGNATURE_HINT}")
-    if parameters[0] is not payload:
-        raise InvalidOption("ctx must come after the payload, as in (payload, ctx).")
     if any(parameter.kind is Parameter.KEYWORD_ONLY for parameter in parameters):
         raise InvalidOption("payload and ctx are passed by position, so they cannot be keyword-only.")
-    return FunctionSignature(payload=payload.annotation, parameters=(), takes_context=bool(rest), result=result)
+    return FunctionSignature(
+        payload=payload.annotation,
+        parameters=(),
+        context=rest[0] if rest else None,
+        is_context_first=parameters[0] is not payload,
+        result=result,
+    )
 
 
 def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignature:
@@ -148,7 +178,13 @@ def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignat
             raise InvalidOption(
                 f"Parameter {parameter.name!r} is positional-only, but arguments are passed by name. Remove the slash."
             )
-    return FunctionSignature(payload=None, parameters=tuple(plain), takes_context=takes_context, result=result)
+    return FunctionSignature(
+        payload=None,
+        parameters=tuple(plain),
+        context=parameters[0] if takes_context else None,
+        is_context_first=takes_context,
+        result=result,
+    )
 
 
 def get_type_arguments(cls: type, base: type) -> tuple[Any, ...]:

@@ -19,7 +19,7 @@ from actorjobs._jobs.dispatch.request import (
     build_request,
     check_result_stored,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, accept_once, current_tenant, running_handler
+from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, running_handler, with_step_keys
 from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs.errors import InvalidOption
@@ -240,7 +240,7 @@ class Batch:
             return await self._dispatcher.accept_many(envelopes)
         if self.accept_remaining is None:
             self.accept_remaining = self._dispatcher.batches.skip_to(self)
-        return await accept_once(envelopes, self.accept_remaining)
+        return await self.accept_remaining(with_step_keys(envelopes))  # Skipped runs must use up their keys too.
 
     def batch(
         self,

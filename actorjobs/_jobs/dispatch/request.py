@@ -13,12 +13,27 @@ from typing_extensions import TypeVar, Unpack
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.dispatch.envelopes import Envelopes
-from actorjobs._jobs.dispatch.routing import Dispatcher, RunReader, find_dispatcher, inherited_fields
+from actorjobs._jobs.dispatch.routing import (
+    Dispatcher,
+    RunReader,
+    current_tenant,
+    find_dispatcher,
+    inherited_fields,
+    require_step,
+)
 from actorjobs._jobs.dispatch.signature import JobSignature
-from actorjobs._jobs.options.spec import EnvelopeOptions, Options, check_options, check_tenant, envelope_fields
+from actorjobs._jobs.options.spec import (
+    EnvelopeOptions,
+    Options,
+    check_options,
+    check_tenant,
+    check_text,
+    envelope_fields,
+)
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
+from actorjobs._model.journal import RunKey
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import (
     Accepted,
@@ -161,15 +176,19 @@ class RunHandle(Generic[R_co]):
             raise missing_key_error(run.missing_key)
         return self._decode(run.result)
 
-    async def cancel(self, reason: str | None = None) -> Run:
+    async def cancel(self, reason: str | None = None, *, children: bool = False, force: bool = False) -> Run:
         """Cancel the run.
 
         A waiting run is canceled immediately. A running run is canceled once its
-        handler stops. This method does not wait for the handler. If the handler returns
+        handler stops. A durable run that has started receives `RunCanceled`, so that it
+        can compensate. This method does not wait for the handler. If the handler returns
         a result anyway, the run succeeds. Canceling a finished run has no effect.
 
         Args:
             reason: An explanation to store with the run.
+            children: Whether to also cancel the runs that it has dispatched, at any
+                depth.
+            force: Whether to stop a durable run without letting it compensate.
 
         Returns:
             A snapshot of the run after the request.
@@ -178,7 +197,7 @@ class RunHandle(Generic[R_co]):
             RunNotFound: The run does not exist.
             PolicyDenied: The policy rejected the cancellation.
         """
-        return await self._reader.cancel(self.id, reason=reason)
+        return await self._reader.cancel(self.id, reason=reason, children=children, force=force)
 
     async def replay(self, *, delay: Duration | None = None, reason: str | None = None) -> RunHandle[R_co]:
         """Create a new run with the same payload.
@@ -198,6 +217,7 @@ class RunHandle(Generic[R_co]):
             RunNotFound: The run does not exist.
             PolicyDenied: The policy rejected the replay.
         """
+        require_step("Replaying a run")
         delay_seconds = None if delay is None else seconds(delay, "delay")
         replay_id = await self._reader.replay_run(self.id, delay=delay_seconds, reason=reason)
         return RunHandle(replay_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
@@ -362,6 +382,33 @@ class BaseDispatchable(Generic[R]):
             A handle that decodes the result as this job's result type.
         """
         return RunHandle(run_id, job=self._signature.name, decode=self._signature.decode_result)
+
+    def key(self, key: str) -> RunKey:
+        """Return the address of the run that has, or will have, an idempotency key.
+
+        Pass the address to `Runs.send` instead of a run ID. The tenant is the one that a
+        dispatch would use.
+
+        Args:
+            key: The `idempotency_key` of the dispatch, from 1 to 255 characters.
+
+        Returns:
+            The address. The run's existence is not checked.
+
+        Raises:
+            InvalidOption: `key` is invalid.
+
+        Example:
+            ```python
+            await runtime.runs.send(fulfill.key("order-7"), "paid", payment)
+            ```
+        """
+        return RunKey(
+            job=self.name,
+            key=check_text(key, "key", max_length=255),
+            tenant=self._preset.get("tenant") or current_tenant(),
+            queue=self._preset.get("queue") or self._signature.template["queue"],
+        )
 
     def _build(self, payload: Any, options: Mapping[str, Any], *, complete: bool = True) -> DispatchRequest[R]:
         """Build a request in the current tenant and trace, applying `options`."""
@@ -766,8 +813,7 @@ class DispatchMixin:
         """Create a run and return once it is stored.
 
         When called on a `JobContext`, this method creates a child run with the trace
-        and tenant of its parent. In a handler that uses steps, the dispatch is itself a
-        step.
+        and tenant of its parent.
 
         Args:
             job: A job or an envelope.

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.transaction import Transaction
 from actorjobs._tasks import FORKED_MESSAGE
@@ -35,11 +36,27 @@ class RunningHandler(Protocol):
     @property
     def context(self) -> ParentRun: ...
 
-    async def accept_once(
-        self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
-    ) -> Sequence[Accepted]: ...
-
     def on_loop(self, make: Callable[[], Awaitable[T]]) -> T: ...
+
+
+class EffectScope(Protocol):
+    """The part of a durable handler that is executing: a step, or code between steps."""
+
+    def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> tuple[str, str]:
+        """Return keys that make an effect happen once, however often its step repeats.
+
+        Args:
+            action: A description for errors, such as "Dispatching 'mail:send'".
+            content: A JSON value that distinguishes the effect from others in the step.
+            spans_checkpoints: Whether the keys stay the same after a checkpoint.
+
+        Returns:
+            A key that is unique to this run, and a key that its replays share.
+
+        Raises:
+            NotDurable: The handler is between steps.
+        """
+        ...
 
 
 class RunReader(Protocol):
@@ -53,7 +70,9 @@ class RunReader(Protocol):
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]: ...
 
-    async def cancel(self, run_id: str, *, reason: str | None = None) -> Run: ...
+    async def cancel(
+        self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
+    ) -> Run: ...
 
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str: ...
 
@@ -89,11 +108,10 @@ external_publisher: ContextVar[ExternalPublisher | None] = ContextVar("actorjobs
 """The sender of the job message that is being recorded, or `None` for other dispatches."""
 _tenant: ContextVar[str | None] = ContextVar("actorjobs_tenant", default=None)
 running_handler: ContextVar[RunningHandler | None] = ContextVar("actorjobs_context", default=None)
-_dispatching: ContextVar[RunningHandler | None] = ContextVar("actorjobs_dispatching", default=None)
 _trace: ContextVar[Mapping[str, str] | None] = ContextVar("actorjobs_trace", default=None)
 _override: ContextVar[Dispatcher | None] = ContextVar("actorjobs_dispatcher", default=None)
-current_step: ContextVar[str] = ContextVar("actorjobs_step", default="")
-"""The key of the running step, or `""` outside a step."""
+effect_scope: ContextVar[EffectScope | None] = ContextVar("actorjobs_effect_scope", default=None)
+"""The executing part of a durable handler, or `None` outside durable handlers."""
 _open: dict[Dispatcher, AbstractEventLoop] = {}
 """The open dispatchers and the event loops that they were opened on."""
 _opened_before_fork: list[Dispatcher] = []
@@ -136,40 +154,67 @@ def tenant(name: str | None) -> Generator[None]:
         _tenant.reset(token)
 
 
-def bind_handler(handler: RunningHandler, dispatcher: Dispatcher, *, local: bool = True) -> None:
+def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> None:
     """Bind an attempt's handler and dispatcher to the current `contextvars` context.
 
-    Each attempt has its own context, so the variables are never reset. `local` is false
-    in the worker when the handler itself runs in a child process.
+    Each attempt has its own context, so the variables are never reset.
     """
     _tenant.set(handler.context.tenant)
     running_handler.set(handler)
     _override.set(dispatcher)
-    _dispatching.set(handler if local else None)
+    if effect_scope.get() is not None:  # A step is performing another run inline.
+        effect_scope.set(None)
 
 
 AcceptMany: TypeAlias = "Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]"
 """A function that accepts envelopes atomically."""
 
 
-async def accept_once(
-    envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None = None
-) -> Sequence[Accepted]:
-    """Dispatch envelopes, recording the dispatch as a step if the handler uses steps."""
-    # Every dispatch goes through this function.
-    handler = _dispatching.get()
-    if handler is None:
-        return await accept(envelopes)
-    token = _dispatching.set(None)  # Nested calls are part of this dispatch and not separate steps.
-    try:
-        return await handler.accept_once(envelopes, accept, tx)
-    finally:
-        _dispatching.reset(token)
+def with_step_key(envelope: Envelope) -> Envelope:
+    """In a durable step, give an envelope an idempotency key unless it has one.
+
+    Every dispatcher calls this before any I/O.
+
+    Returns:
+        The envelope to dispatch.
+
+    Raises:
+        NotDurable: The caller is a durable handler that is between steps.
+    """
+    scope = effect_scope.get()
+    if scope is None:
+        return envelope
+    content = None
+    if envelope.idempotency_key is None:
+        content = (envelope.job, envelope.tenant, envelope.payload, envelope.constructor_args)
+    keys = scope.effect_key(f"Dispatching {envelope.job!r}", content)
+    return envelope if content is None else with_keys(envelope, *keys)
 
 
-def dispatches_once() -> bool:
-    """Return `True` if dispatches from this context may be recorded as steps."""
-    return _dispatching.get() is not None
+def with_step_keys(envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
+    """Apply `with_step_key` to each envelope."""
+    return envelopes if effect_scope.get() is None else [with_step_key(envelope) for envelope in envelopes]
+
+
+def with_keys(envelope: Envelope, run_key: str, shared_key: str) -> Envelope:
+    """Add the keys from `EffectScope.effect_key` to an envelope.
+
+    The child's `ctx.idempotency_key` stays the same if the parent run is replayed.
+
+    Returns:
+        A copy of the envelope, unless it may replace a run, which cannot have a key.
+    """
+    if may_replace(envelope):
+        return envelope
+    keys = {"idempotency_key": run_key, "deduplication_key": envelope.deduplication_key or shared_key}
+    return envelope.model_copy(update={**keys, "on_failed_key": "return"})
+
+
+def require_step(action: str) -> None:
+    """Raise `NotDurable` if the caller is a durable handler that is between steps."""
+    scope = effect_scope.get()
+    if scope is not None:
+        scope.effect_key(action, None)
 
 
 @contextmanager

@@ -239,10 +239,14 @@ class _SharedOptions(TypedDict, total=False):
     """The retry policy. Defaults to five attempts with exponential backoff.
 
     A policy passed to a dispatch cannot set `on` or `never`. Those two settings always
-    come from the job's policy.
+    come from the job's policy. In a durable handler, each step has its own count of
+    tries.
     """
     timeout: Annotated[Duration | None, partial(seconds, positive=True)]
-    """The time limit per attempt, up to 365 days. By default, there is no limit."""
+    """The time limit per attempt, up to 365 days. By default, there is no limit.
+
+    In a durable handler, the limit applies to each try of a step instead.
+    """
     expires_in: Annotated[Duration | None, partial(seconds, positive=True)]
     """The time limit for starting the run, measured from the dispatch.
 
@@ -318,7 +322,13 @@ class JobOptions(_SharedOptions, total=False):
     """The types of the messages that the handler waits for, by name.
 
     Declared messages are validated when they are sent, and messages with other names
-    are rejected.
+    are rejected. This option requires a `DurableContext`.
+    """
+    deadline: Annotated[Duration | None, partial(seconds, positive=True, high=_TEN_YEARS)]
+    """The time limit for a whole durable run, measured from the dispatch, up to 10 years.
+
+    When it passes, the handler receives `RunCanceled` and can compensate. This option
+    requires a `DurableContext`.
     """
     isolation: Annotated[Isolation | None, check_isolation]
     """Run the handler in a child process, with `"process"` or `Process(...)`.
@@ -367,7 +377,9 @@ class EnvelopeOptions(_SharedOptions, total=False):
     on_failed_key: Annotated[FailedKey | None, partial(check_choice, choices=FailedKey)]
     """The behavior when the key's run is dead-lettered, canceled, or expired.
 
-    `"new"` (the default) creates a new run, and `"return"` returns the existing run.
+    `"new"` creates a new run, and `"return"` returns the existing run. The default is
+    `"return"` if that run has recorded durable steps, which a new run would repeat, and
+    `"new"` otherwise.
     """
     tenant: Annotated[str | None, check_tenant]
     """The run's tenant, 1 to 128 characters. Defaults to `current_tenant()`."""

@@ -18,10 +18,10 @@ from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_req
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     RunReader,
-    accept_once,
     close_dispatcher,
     dispatching_through,
     open_dispatcher,
+    with_step_key,
 )
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware
@@ -233,12 +233,7 @@ class Producer(DispatchMixin, Dispatcher):
         """
         if tx is not None:
             raise StoreRequired(needs_database("A dispatch with tx="))
-        publish = wrap_in_middleware(self._publish, self._middleware)
-
-        async def accept(pending: Sequence[Envelope]) -> Sequence[Accepted]:
-            return [await publish(pending[0])]
-
-        return (await accept_once([envelope], accept))[0]
+        return await wrap_in_middleware(self._publish, self._middleware)(with_step_key(envelope))
 
     async def _publish(self, envelope: Envelope) -> Accepted:
         session = self._session

@@ -19,17 +19,20 @@ from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
+    NO_RECIPIENT,
     attempts,
     audit_log,
     batches,
     events,
     limit_keys,
     limit_settings,
+    messages,
     operations,
     queues,
     runs,
     schedules,
     steps,
+    waits,
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.sql.rows import Row
@@ -39,7 +42,9 @@ from actorjobs.errors import ActorJobsError
 PAGE_SIZE = 200
 ERASED: Final = "[erased]"
 
-Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "audit entry"]
+Kind: TypeAlias = Literal[
+    "message", "run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "audit entry"
+]
 """The kind of record that a `DataLocation` refers to."""
 Texts: TypeAlias = Sequence[tuple[str, str]]
 """A row's `(column, text)` pairs. Related tables use names like `attempts.error`."""
@@ -50,6 +55,8 @@ _RUN_COLUMNS = (
     *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
 )
 SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
+    # Messages come first, so that one that is delivered during the search is not missed.
+    "message": (messages.c.id, ("run_key", "name", "value", "key", "tenant")),
     "run": (runs.c.id, _RUN_COLUMNS),
     "batch": (batches.c.id, ("name", "key", "tenant", *_CALLBACK_COLUMNS)),
     "schedule": (schedules.c.name, ("name", "envelope", "reason", "last_error")),
@@ -62,12 +69,17 @@ SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
 """Each record kind's identifying column and the columns that can hold personal data."""
 RUN_DETAIL_COLUMNS: Final[Mapping[Table, Sequence[str]]] = {
     attempts: ("error",),
-    steps: ("name", "result", "error", "key"),
+    steps: ("name", "result", "error", "checkpoint", "source"),
+    waits: ("source",),
+    messages: ("name", "value", "key", "reason"),
     events: ("detail",),
 }
 """The columns that can hold personal data in the tables that belong to a run."""
 
-_KEY_COLUMNS = {"idempotency_key", "deduplication_key", "tags", "name", "key", "steps.name", "steps.key"}
+_KEY_COLUMNS = {
+    *("idempotency_key", "deduplication_key", "tags", "name", "key", "run_key"),
+    *("steps.name", "steps.source", "waits.source", "messages.name", "messages.key"),
+}
 _SOURCE_COLUMNS = ("replay_of", "input_from", "parent")
 
 
@@ -77,9 +89,10 @@ class DataLocation:
 
     Attributes:
         kind: The kind of record. An `"operation"` is a bulk operation that was started
-            from the dashboard or the admin API.
-        id: The ID of a run, batch, operation or audit entry, or the name of any other
-            record.
+            from the dashboard or the admin API. A `"message"` was sent to a key that no
+            run has yet. Other messages are part of their run.
+        id: The ID of a run, message, batch, operation or audit entry, or the name of
+            any other record.
         found_in: The matching columns, such as `payload`, `idempotency_key` or
             `attempts.error`. Three values describe how the run derives from `source`:
             as its replay (`replay_of`), its next chain link (`input_from`) or its child
@@ -234,14 +247,18 @@ class PrivacyStore(Repository):
             .order_by(key)
             .limit(PAGE_SIZE)
         )
+        if kind == "message":
+            query = query.where(messages.c.recipient_id == NO_RECIPIENT)
         rows = self._context.fetch_all(connection, query.with_for_update() if lock else query)
         related_texts = defaultdict[str, list[tuple[str, str]]](list)
         for related_table, related_names in RUN_DETAIL_COLUMNS.items() if kind == "run" and rows else ():
-            query = select(related_table.c.run_id, *related_table.c[*related_names]).where(
-                among(related_table.c.run_id, [row["id"] for row in rows])
+            # A message's ciphertext is bound to its own ID rather than to its run's.
+            run_id, *owner = messages.c["recipient_id", "id"] if related_table is messages else [related_table.c.run_id]
+            query = select(run_id, *owner, *related_table.c[*related_names]).where(
+                among(run_id, [row["id"] for row in rows])
             )
             for row in self._context.fetch_all(connection, query):
-                related_texts[row["run_id"]] += self._extract_texts(
+                related_texts[row[run_id.name]] += self._extract_texts(
                     row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
                 )
         return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
@@ -266,13 +283,13 @@ class PrivacyStore(Repository):
 
     @writes
     def erase(self, connection: Connection, search: Search, locations: Sequence[DataLocation]) -> None:
-        """Remove the subject from batches, schedules, limits, queues and operations."""
+        """Remove the subject from records other than runs and audit entries."""
         for location in locations:
             table = SEARCHED_COLUMNS[location.kind][0].table
             conditions = table.c.namespace == self._context.namespace, _location_condition(location)
             for _, texts in self._read(connection, location.kind, _location_condition(location), lock=True):
                 columns = search.columns_in(texts)
-                if location.kind == "operation" or (
+                if location.kind in ("operation", "message") or (
                     location.kind != "batch" and {"name", "envelope"}.intersection(columns)
                 ):
                     connection.execute(delete(table).where(*conditions))

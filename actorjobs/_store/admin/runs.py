@@ -53,7 +53,7 @@ from actorjobs._store.sql.rows import (
 )
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
-from actorjobs._store.workflows.steps import BLOCKS_START, end_sleeps, restart_from_step
+from actorjobs._store.workflows.rewind import end_sleeps, reopen_journals, rewind
 from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
@@ -260,20 +260,39 @@ class RunStore(Repository):
         ended = _attempt_rows(self._context, connection, run_id)
         return build_history(run, ended, connection.execute(event_query).mappings().all())
 
+    @reads
+    def list_unfinished_descendants(self, connection: Connection, run_id: str) -> Sequence[str]:
+        """Return the unfinished runs that a run has dispatched at any depth, parents first."""
+        unfinished: list[str] = []
+        parents = [run_id]
+        seen = {run_id}  # Corrupt rows can form a cycle.
+        while parents:
+            batch, parents = parents[:ID_BATCH_SIZE], parents[ID_BATCH_SIZE:]
+            query = select(runs.c.id, runs.c.state).where(
+                runs.c.namespace == self._context.namespace, among(runs.c.parent, batch), runs.c.parent.is_not(None)
+            )
+            children = [row for row in connection.execute(query) if row.id not in seen]
+            seen.update(row.id for row in children)
+            parents += [row.id for row in children]
+            unfinished += [row.id for row in children if row.state not in TERMINAL]
+        return unfinished
+
     @writes
-    def cancel(self, connection: Connection, run_id: str, reason: str | None, by: str | None) -> Run:
-        """Cancel a waiting run, or request cancellation of a running run.
+    def cancel(
+        self, connection: Connection, run_id: str, reason: str | None, by: str | None, *, force: bool = False
+    ) -> Run:
+        """Cancel a waiting run, or request cancellation of a run that has started.
 
         Returns:
             The run after the change. A finished run is returned unchanged.
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
-        changes.cancel(connection, [row], self._context.now(connection), reason, by)
+        changes.cancel(connection, [row], self._context.now(connection), reason, by, force=force)
         return self._get(connection, run_id)
 
     @writes
     def cancel_many(
-        self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None
+        self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool = False
     ) -> Sequence[Run | None]:
         """Cancel runs in one transaction.
 
@@ -282,7 +301,7 @@ class RunStore(Repository):
                 already being canceled.
         """
         rows = self._lock_rows(connection, run_ids)
-        changed = changes.cancel(connection, rows, self._context.now(connection), reason, by)
+        changed = changes.cancel(connection, rows, self._context.now(connection), reason, by, force=force)
         return self._reread(connection, run_ids, changed)
 
     @writes
@@ -303,8 +322,7 @@ class RunStore(Repository):
         rejected = changes.reopen(connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
-        if from_step is not None:
-            restart_from_step(self._context, connection, from_step, run_id, run_id)
+        rewind(connection, run_id, from_step)
         return self._get(connection, run_id)
 
     @writes
@@ -327,7 +345,9 @@ class RunStore(Repository):
                 duplicate_id = rejected[row["id"]].run_id
                 if duplicate_id not in ("", row["id"]):
                     transfer_relations(self._context, connection, row, {"id": duplicate_id})
-        updated = self._reread(connection, run_ids, [row for row in rows if row["id"] not in rejected])
+        reopened = [row for row in rows if row["id"] not in rejected]
+        reopen_journals(connection, [row["id"] for row in reopened])
+        updated = self._reread(connection, run_ids, reopened)
         return [rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)]
 
     def _lock_rows(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
@@ -359,7 +379,7 @@ class RunStore(Repository):
         advance(RunState(row["state"]), Transition.RESCHEDULE)
         for duplicate in self._move(connection, [row], run_at, by).values():
             raise duplicate
-        connection.execute(delete(dependencies).where(dependencies.c.dependent_id == row["id"], BLOCKS_START))
+        connection.execute(delete(dependencies).where(dependencies.c.dependent_id == row["id"]))
         return self._get(connection, run_id)
 
     @writes

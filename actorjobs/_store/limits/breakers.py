@@ -13,7 +13,16 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.keys import KeyLocks, MissingKeys
 from actorjobs._store.schema.columns import to_micros
 
-_COUNTED = (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.TIMED_OUT)
+_FAILURES = (Outcome.FAILED, Outcome.TIMED_OUT)
+
+
+def _has_succeeded(settlement: Settlement) -> bool:
+    """Return `True` for a success, or for a suspension after successful steps.
+
+    Otherwise, a probe that goes to sleep would leave its breaker open.
+    """
+    suspension = settlement.suspension
+    return settlement.outcome is Outcome.SUCCEEDED or (suspension is not None and suspension.has_progressed)
 
 
 class BreakerHook:
@@ -36,7 +45,9 @@ class BreakerHook:
         Raises:
             KeysLocked: Timed out waiting for a key's lock.
         """
-        counted = [settlement for settlement in settled if settlement.outcome in _COUNTED]
+        counted = [
+            settlement for settlement in settled if settlement.outcome in _FAILURES or _has_succeeded(settlement)
+        ]
         keys = {key for settlement in counted for key in self._breaker_keys(settlement.claim.partition_key)}
         locked = self._locks.lock(connection, keys)
         if isinstance(locked, MissingKeys):
@@ -44,7 +55,7 @@ class BreakerHook:
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
             for key in keys.intersection(parse_limit_keys(settlement.claim.partition_key)):
-                locked.limiters[key].record_outcome(started, failed=settlement.outcome is not Outcome.SUCCEEDED)
+                locked.limiters[key].record_outcome(started, failed=settlement.outcome in _FAILURES)
         self._locks.save(connection, locked)
         return ()
 

@@ -86,7 +86,7 @@ class PartitionSql:
         in_order = "ORDER BY concat(name, '')" if syntax.locks else ""
         in_queue = "namespace = :ns AND queue = :queue"
         is_free = f"""available_at <= {now} AND (expires_at IS NULL OR expires_at > {now})
-  AND cancel_requested_at IS NULL AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
+  AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
         claimable = f"lost_attempts < 2 AND {is_free}"
         self._partitions = [
@@ -116,7 +116,7 @@ WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
             self._text(f"""
-SELECT id, job, version, tenant, priority, payload, {HAS_STEPS_SQL} AS has_steps FROM {due}
+SELECT id, job, version, tenant, priority, payload, state <> 'retrying' AND {HAS_STEPS_SQL} AS is_resumed FROM {due}
 WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
   AND {self._in_list("job", "jobs")}

@@ -15,7 +15,7 @@ from sqlalchemy import TextClause
 from actorjobs._jobs.partitions import Partitions, parse_limit_keys
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
-from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL
+from actorjobs._store.schema.tables import HAS_WAITS_SQL, RUNNING_SQL, WAITING_SQL
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 MAX_POLLED_PARTITIONS = 20
@@ -96,7 +96,7 @@ UNION ALL {limited}
 UNION ALL SELECT CASE WHEN is_paused THEN 'paused' ELSE 'scaled' END, name, reason, concurrency, NULL
   FROM actorjobs_queues WHERE namespace = :ns AND (is_paused OR concurrency IS NOT NULL)
 UNION ALL SELECT 'limit', name, rule, 0, NULL FROM actorjobs_limit_settings WHERE namespace = :ns
-UNION ALL SELECT 'cancel', id, reason, 0, NULL FROM actorjobs_runs
+UNION ALL SELECT 'cancel', id, '', CASE WHEN cancel_forced_at IS NULL THEN 0 ELSE 1 END, NULL FROM actorjobs_runs
   WHERE claimed_by = :owner AND {RUNNING_SQL} AND cancel_requested_at IS NOT NULL
 UNION ALL SELECT 'reconcile', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE claimed_by = :owner AND {RUNNING_SQL})
@@ -107,7 +107,7 @@ UNION ALL SELECT 'schedules', '', '', 0, min(due_at) FROM actorjobs_schedules WH
 UNION ALL SELECT 'expiry', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at <= {now})
 UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one
-  WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies)
+  WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies) OR {HAS_WAITS_SQL}
   OR EXISTS (SELECT 1 FROM actorjobs_batches WHERE namespace = :ns AND state IN ('open', 'running'))"""
     return statement(syntax, sql)
 

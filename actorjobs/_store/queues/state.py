@@ -128,7 +128,7 @@ class QueueStore(Repository):
                 case "dead":
                     result.is_dead = True
                 case "cancel":
-                    result.cancel[name] = text
+                    result.cancel[name] = bool(number)
                 case "now":
                     pass
                 case _:

@@ -13,26 +13,26 @@ from collections.abc import Callable
 from uuid import uuid4
 
 import sqlalchemy as sa
-from alembic import op
+from alembic.operations import Operations
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from actorjobs._store.schema.columns import ADAPTERS
 from actorjobs._store.schema.tables import OLDEST_COMPATIBLE, identity
 
 
-def create_table(table: sa.Table) -> None:
+def create_table(op: Operations, table: sa.Table) -> None:
     dialect = op.get_context().dialect.name
     table.dialect_kwargs.update({f"{dialect}_{key}": value for key, value in ADAPTERS[dialect].table_options})
-    if not _exists(lambda inspector: inspector.has_table(table.name)):
+    if not _exists(op, lambda inspector: inspector.has_table(table.name)):
         op.execute(CreateTable(table))
 
 
-def create_index(index: sa.Index) -> None:
+def create_index(op: Operations, index: sa.Index) -> None:
     """Create an index, on its fallback columns if partial indexes are unsupported."""
     assert index.table is not None
     table = index.table
     name = index.name
-    if _exists(lambda inspector: name in {existing["name"] for existing in inspector.get_indexes(table.name)}):
+    if _exists(op, lambda inspector: name in {existing["name"] for existing in inspector.get_indexes(table.name)}):
         return
     dialect = op.get_context().dialect.name
     if "where" in index.info and not ADAPTERS[dialect].has_partial_indexes:
@@ -43,18 +43,18 @@ def create_index(index: sa.Index) -> None:
     op.execute(CreateIndex(index))
 
 
-def tune_tables() -> None:
+def tune_tables(op: Operations) -> None:
     for statement in ADAPTERS[op.get_context().dialect.name].tuning:
         op.execute(statement)
 
 
-def add_identity() -> None:
+def add_identity(op: Operations) -> None:
     """Give the database an ID if it has none, and record `OLDEST_COMPATIBLE`."""
     if op.get_context().as_sql or op.get_bind().execute(sa.select(identity.c.id)).first() is None:
         op.execute(sa.insert(identity).values(id=str(uuid4())))
     op.execute(sa.update(identity).values(oldest_compatible=OLDEST_COMPATIBLE))
 
 
-def _exists(check: Callable[[sa.Inspector], bool]) -> bool:
+def _exists(op: Operations, check: Callable[[sa.Inspector], bool]) -> bool:
     """Run `check` on the database, or return `False` when generating a SQL script."""
     return not op.get_context().as_sql and check(sa.inspect(op.get_bind()))

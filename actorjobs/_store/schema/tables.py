@@ -42,7 +42,7 @@ no other `q`.
 
 # This is a scalar subquery because PostgreSQL may read all steps to evaluate EXISTS.
 HAS_STEPS_SQL = "(SELECT 1 FROM actorjobs_steps WHERE run_id = id LIMIT 1) IS NOT NULL"
-"""The condition that a run has recorded steps.
+"""The condition that a run has a journal.
 
 Such a run is partly done, even while it is suspended, so a newer duplicate never
 replaces it.
@@ -64,12 +64,16 @@ The run keeps its unique key only if it is unique per period.
 DURATION_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
 """The upper bounds of the histogram buckets for attempt durations, in seconds."""
 
-TO_CANCEL_SQL = f"""(cancel_requested_at IS NOT NULL OR
-  (unique_digest IS NULL AND uniqueness_config IS NOT NULL AND NOT {HAS_STEPS_SQL}))"""
+TO_CANCEL_SQL = f"""(cancel_forced_at IS NOT NULL OR ((cancel_requested_at IS NOT NULL OR
+  (unique_digest IS NULL AND uniqueness_config IS NOT NULL)) AND NOT {HAS_STEPS_SQL}))"""
 """The condition that a running run will be canceled unless it succeeds.
 
-Either cancellation was requested, or a newer run has taken its unique key.
+Either cancellation was requested, or a newer run has taken its unique key. A run with a
+journal continues so that it can compensate, unless the cancellation was forced.
 """
+
+KEEPS_REASON_SQL = "(cancel_requested_at IS NOT NULL AND {state} NOT IN ('succeeded', 'dead_lettered'))"
+"""The condition that a settlement to `state` keeps the reason given for a cancellation."""
 
 # The conditions of the partial indexes. SQLite uses a partial index only if the query
 # repeats its condition verbatim.
@@ -158,6 +162,9 @@ runs = Table(
     Column("progress", JsonText),
     Column("progress_at", UtcDateTime),
     Column("cancel_requested_at", UtcDateTime),
+    Column("cancel_forced_at", UtcDateTime),
+    Column("generation", Integer, nullable=False, server_default="1"),
+    Column("continued_at", UtcDateTime),
     Column("reason", LongText),
     Column("error_group", ShortText(16)),
     Column("result", JsonText),
@@ -248,22 +255,94 @@ steps = Table(
     metadata,
     Column("run_id", ShortText(36), primary_key=True),
     Column("name", ShortText(255), primary_key=True),
+    Column("kind", ShortText(16), nullable=False),
+    Column("state", ShortText(16), nullable=False),
+    Column("seq", Integer, nullable=False),
+    Column("branch", LongText, nullable=False),
     Column("attempt", Integer, nullable=False),
+    Column("failures", Integer, nullable=False),
     Column("result", LongText),
     Column("error", LongText),
-    Column("key", ShortText(255)),
+    Column("checkpoint", LongText),
+    Column("hidden_fields", LongText),
+    Column("source", ShortText(100)),
+    Column("other_run", ShortText(36)),
     Column("due_at", UtcDateTime),
+    Column("started_at", UtcDateTime),
     Column("at", UtcDateTime, nullable=False),
 )
-"""The durable steps of runs.
+"""The journals of durable runs. See `StepRecord` for the columns."""
 
-If a step has neither a result nor an error, the run is waiting for it. A message is
-stored as the result of a `ctx.wait_for` step, with `SENT` as its `attempt` and the
-sender's key as its `key`.
+waits = Table(
+    "actorjobs_waits",
+    metadata,
+    Column("run_id", ShortText(36), primary_key=True),
+    Column("name", ShortText(255), primary_key=True),
+    Column("source", ShortText(100), primary_key=True),
+    Column("awaited_id", ShortText(36)),
+    Column("state", ShortText(16), nullable=False),
+    Index(
+        "actorjobs_waits_awaited", "awaited_id", info={"where": "awaited_id IS NOT NULL", "fallback": ("awaited_id",)}
+    ),
+    Index("actorjobs_waits_state", "state"),
+)
+"""The messages and runs that waits are waiting for.
+
+`source` is a message name or a run ID. `awaited_id` is the run that now does the work of
+`source`, and the row keeps that run from being purged. Only the waiting run deletes rows.
 """
 
-SENT = 2**31 - 1
-"""The attempt number of a message, which is so high that no attempt overwrites it."""
+WAITING_FOR_MESSAGE = "message"
+WAITING_FOR_RUN = "run"
+SIGNALED = "signaled"
+"""The state of a wait whose run has been woken, because the awaited run has finished."""
+KEEPS_RESULT = "done"
+"""The state of a completed wait whose entry refers to the awaited run's result."""
+
+messages = Table(
+    "actorjobs_messages",
+    metadata,
+    Column("id", ShortText(36), primary_key=True),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("recipient_id", ShortText(36), nullable=False),
+    Column("tenant", ShortText(128), nullable=False, server_default=""),
+    Column("job", ShortText(128), nullable=False),
+    Column("run_key", ShortText(255)),
+    Column("name", ShortText(100), nullable=False),
+    Column("state", ShortText(16), nullable=False),
+    Column("value", LongText, nullable=False),
+    Column("hidden_fields", LongText),
+    Column("key", ShortText(255)),
+    Column("sender", ShortText(128)),
+    Column("sent_at", UtcDateTime, nullable=False),
+    Column("expires_at", UtcDateTime),
+    Column("received_by", ShortText(255)),
+    Column("reason", LongText),
+    Index("actorjobs_messages_inbox", "recipient_id", "state", "name", "sent_at", "id"),
+    *(
+        Index(
+            f"actorjobs_messages_{columns[-1]}", *columns, info={"where": f"{where} IS NOT NULL", "fallback": columns}
+        )
+        for columns, where in (
+            (("recipient_id", "key"), '"key"'),
+            (("run_key",), "run_key"),
+            (("namespace", "expires_at"), "expires_at"),
+        )
+    ),
+)
+"""The inboxes of durable runs. See `MessageRecord` for most columns.
+
+A message that was sent before its run existed has `NO_RECIPIENT`, the run's future
+idempotency key as `run_key`, and an expiry time. After `ContinueAsNew`, a received
+message with a `key` keeps only that key, and expires too. A ciphertext is bound to the
+message's own ID, so that the message can move to a replay.
+"""
+
+NO_RECIPIENT = ""
+
+HAS_WAITS_SQL = f"""(EXISTS (SELECT 1 FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}')
+  OR EXISTS (SELECT 1 FROM actorjobs_messages WHERE recipient_id = '{NO_RECIPIENT}'))"""
+"""The condition that a sweep may find a run to wake."""
 
 events = Table(
     "actorjobs_events",

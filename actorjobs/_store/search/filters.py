@@ -10,10 +10,10 @@ import orjson
 from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 
 from actorjobs._codec.encryption import ENCRYPTED
-from actorjobs._jobs.steps.names import DISPATCH
+from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.tables import attempts, runs
+from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.new_rows import unstorable
@@ -60,6 +60,9 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
         conditions.append(runs.c.finished_at >= where.finished_since.astimezone(UTC))
     if where.replayed is not None:
         conditions.append(runs.c.replayed_as.is_not(None) if where.replayed else runs.c.replayed_as.is_(None))
+    if where.has_journal is not None:
+        has_entry = select(steps.c.run_id).where(steps.c.run_id == runs.c.id).exists()
+        conditions.append(has_entry if where.has_journal else not_(has_entry))
     conditions += [_matches_term(context.dialect, term) for term in parse_search_terms(where.search)]
     return and_(true(), *conditions)
 
@@ -87,7 +90,7 @@ def _matches_term(dialect: Dialect, term: Term) -> ColumnElement[bool]:
     conditions: list[ColumnElement[bool]] = []
     error_conditions: list[ColumnElement[bool]] = []
     # Generated idempotency keys contain random IDs, which would match by chance.
-    is_user_key = not_(dialect.contains(runs.c.idempotency_key, DISPATCH))
+    is_user_key = not_(dialect.contains(runs.c.idempotency_key, GENERATED_KEY))
     for text in spellings(term.text):
         quoted = escape_json(text)
         contains = dialect.mentions

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.steps.names import DISPATCH
+from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import Run
 from actorjobs.errors import InvalidOption
 
@@ -112,7 +112,7 @@ def matches_terms(run: Run, terms: Sequence[Term], hidden: Sequence[str]) -> boo
     """Return whether the run matches all terms, ignoring the `hidden` placeholders."""
     payload = _to_searchable_json(run.payload, hidden)
     errors = [text for error in run.errors[-1:] for text in (error.name, error.message)]
-    key = "" if DISPATCH in (run.idempotency_key or "") else run.idempotency_key
+    key = "" if GENERATED_KEY in (run.idempotency_key or "") else run.idempotency_key
     texts = "\0".join([payload, *(_to_searchable_json(value, hidden) for value in (run.job, key, *run.tags, *errors))])
     texts = texts.casefold()
     return all(

@@ -7,7 +7,7 @@ Encrypted values are self-describing, so they can coexist with plaintext values.
 this process lacks the key for a value, the value stays encrypted. Code that needs the
 content calls `check_decrypted` to detect this.
 
-The `owner` of a value is the ID of its run or batch, or the name of its schedule.
+The `owner` of a value is the ID of its run, batch, or message, or the name of its schedule.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ R = TypeVar("R", bound=Mapping[str, Any])
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_runs": ("payload", "constructor_args", "meta", "fingerprint", "checkpoint", "progress", "result"),
     "actorjobs_attempts": ("error",),
-    "actorjobs_steps": ("result", "error"),
+    "actorjobs_steps": ("result", "error", "checkpoint"),
+    "actorjobs_messages": ("value",),
     "actorjobs_schedules": ("envelope",),
     "actorjobs_batches": ("then_calls", "catch_calls", "finally_calls"),
 }

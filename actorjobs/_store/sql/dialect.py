@@ -16,7 +16,6 @@ from sqlalchemy import (
     Table,
     bindparam,
     func,
-    insert,
     literal,
     literal_column,
     select,
@@ -25,11 +24,11 @@ from sqlalchemy import (
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
-from actorjobs._store.schema.columns import EPOCH, MICROSECOND, UtcDateTime, among
-from actorjobs._store.schema.tables import SENT, runs, steps
+from actorjobs._store.schema.columns import UtcDateTime, among
+from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import MessageRow, ProgressRow, StepRow
+from actorjobs._store.sql.rows import ProgressRow, Row
 from actorjobs._store.sql.scan_cursor import scan_cursors
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
@@ -55,7 +54,6 @@ class Dialect(ABC):
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._cursors = scan_cursors(clock)
-        self._last_step_at = EPOCH
 
     @abstractmethod
     def add_runs(
@@ -87,12 +85,14 @@ class Dialect(ABC):
         """
 
     @abstractmethod
-    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        """Save the steps of running attempts, overwriting those of earlier attempts.
+    def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
+        """Save journal entries, checking each fencing token.
+
+        A row has `run_id`, `owner`, and the `STEP_COLUMNS`. It replaces a pending entry,
+        but never a final one. Saving the same row twice succeeds.
 
         Returns:
-            The run ID and name of each saved step. A step is not saved if its attempt
-            no longer owns the run or a message arrived first.
+            The run ID and name of each saved entry.
         """
 
     def running_attempts(
@@ -125,31 +125,6 @@ class Dialect(ABC):
                 connection.execute(update(runs).where(runs.c.id == run_id).values(values), updates)
         return held
 
-    def save_messages(self, connection: Connection, new: Sequence[MessageRow], awaited: Sequence[MessageRow]) -> None:
-        """Save messages for runs that the caller has locked.
-
-        `new` messages need a step row. `awaited` messages already have one, because
-        their run is waiting for them.
-        """
-        if new:
-            connection.execute(insert(steps).values(attempt=SENT), new)
-        if awaited:
-            conditions = (
-                steps.c.run_id == bindparam("of_run", type_=String),
-                steps.c.name == bindparam("of", type_=String),
-            )
-            rows = [
-                {
-                    "of_run": row["run_id"],
-                    "of": row["name"],
-                    "result": row["result"],
-                    "key": row["key"],
-                    "at": row["at"],
-                }
-                for row in awaited
-            ]
-            connection.execute(update(steps).where(*conditions).values(attempt=SENT), rows)
-
     def now(self, connection: Connection) -> datetime:
         """Return the store's current time, from the database's clock if it has one."""
         return self._clock.now()
@@ -167,14 +142,6 @@ class Dialect(ABC):
         if self.binds_time:
             return literal(self._clock.now(), UtcDateTime())
         return literal_column(self.syntax.now)
-
-    def step_timestamp(self) -> datetime:
-        """Return the current time, adjusted to increase with every call.
-
-        This keeps steps ordered by timestamp even when a virtual clock is frozen.
-        """
-        self._last_step_at = max(self._clock.now(), self._last_step_at + MICROSECOND)
-        return self._last_step_at
 
     def contains(self, column: ColumnElement[Any], substring: str) -> ColumnElement[bool]:
         """Build a case-sensitive substring test.

@@ -19,6 +19,7 @@ from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
+from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import ActorJobsError, InvalidOption, describe
@@ -225,6 +226,7 @@ class PooledDatabase:
 
     def _on_connect(self, _connection: Any, record: Any) -> None:
         record.info["connected_at"] = time.monotonic()
+        record.info[STORE_CONNECTION] = True
         self._records.add(record)
 
     def _translate_error(self, error: Exception) -> Exception:

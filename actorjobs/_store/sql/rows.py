@@ -25,6 +25,7 @@ from actorjobs._codec import MAX_DEPTH, decode, decode_frames, encode, encode_er
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
 from actorjobs._jobs.partitions import parse_limit_keys
 from actorjobs._model.claims import Claim, Settlement
+from actorjobs._model.journal import Entry, MessageState, StepKind, StepState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, parse_trace_id
 from actorjobs._store.records import RunSummary, WorkerMetadata
@@ -43,6 +44,9 @@ _ENUM_COLUMNS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
     ("actorjobs_runs", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_attempts", "outcome"): (Outcome, Outcome.FAILED),
     ("actorjobs_attempts", "next_state"): (RunState, RunState.DEAD_LETTERED),
+    ("actorjobs_steps", "kind"): (StepKind, StepKind.STEP),
+    ("actorjobs_steps", "state"): (StepState, StepState.FAILED),
+    ("actorjobs_messages", "state"): (MessageState, MessageState.REJECTED),
     ("actorjobs_events", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_batches", "state"): (BatchState, BatchState.FAILED),
 }
@@ -207,6 +211,15 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
     return row
 
 
+STEP_COLUMNS = (*Entry._fields, "attempt")
+"""The columns of a journal entry that an attempt supplies, besides `run_id`."""
+UPSERT_STEP_SQL = f"""ON CONFLICT (run_id, name) DO UPDATE
+SET {", ".join(f"{name} = excluded.{name}" for name in (*STEP_COLUMNS, "at") if name != "name")}
+WHERE (actorjobs_steps.state = 'pending' AND actorjobs_steps.attempt <= excluded.attempt)
+  OR (actorjobs_steps.attempt = excluded.attempt AND actorjobs_steps.seq = excluded.seq)"""
+"""The conflict clause of `Dialect.save_steps` for PostgreSQL and SQLite."""
+
+
 class ProgressRow(TypedDict):
     """The progress and checkpoint of a running attempt, as JSON text.
 
@@ -218,28 +231,6 @@ class ProgressRow(TypedDict):
     owner: str
     progress: str | None
     checkpoint: str | None
-
-
-class MessageRow(TypedDict):
-    """A message, stored as the result of the `ctx.wait_for` step with the same name."""
-
-    run_id: str
-    name: str
-    result: str
-    key: str | None
-    at: datetime
-
-
-class StepRow(TypedDict):
-    """A step of a running attempt, as parameters for `Dialect.save_steps`."""
-
-    run_id: str
-    attempt: int
-    owner: str
-    name: str
-    result: str | None
-    error: str | None
-    due_at: datetime | None
 
 
 # --- runs ------------------------------------------------------------------------------------------------------------
@@ -300,9 +291,9 @@ def from_json(text: str | None) -> Any:
 
 
 def read_error(row: Row) -> dict[str, Any]:
-    """Return the name, message, stack, and frames of the error in an attempt's row.
+    """Return the name, message, stack, and frames of an attempt's or a step's error.
 
-    The result is empty if the attempt has no error.
+    The result is empty if the row has no error.
     """
     if row["error"] is None:
         return {}
@@ -314,6 +305,13 @@ def read_error(row: Row) -> dict[str, Any]:
     if is_encrypted(row["error"]):
         details["message"] = str(missing_key_error(parse_key_id(row["error"])))
     return {**details, "frames": decode_frames(stored.get("frames"))}
+
+
+def read_names(row: Row) -> tuple[str, ...]:
+    """Return a row's `hidden_fields`. If they are corrupt, the whole value is hidden."""
+    corruption: list[str] = []
+    names: list[object] = read_json_column(row, "hidden_fields", list, corruption) or []
+    return ("",) if corruption else tuple(map(str, names))
 
 
 def row_to_attempt(row: Row, trace_id: str | None) -> Attempt:

@@ -21,13 +21,14 @@ from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
+from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.new_dependencies import (
     as_blocked,
     check_dependencies,
     has_dependencies,
     record_dependencies,
 )
-from actorjobs._store.workflows.steps import restart_from_step
+from actorjobs._store.workflows.rewind import copy_journal
 from actorjobs._store.workflows.successors import find_current_holder, take_over
 from actorjobs._store.workflows.uniqueness import (
     find_duplicate,
@@ -65,6 +66,14 @@ def _equivalence_key(new: NewRun) -> object:
         return None
     digests = (row[name] for name in ("fingerprint", "uniqueness_config", "unique_digest"))
     return envelope.tenant, envelope.job, envelope.idempotency_key, envelope.on_failed_key, *digests
+
+
+def _frees_key(connection: Connection, envelope: Envelope, holder: Row) -> bool:
+    """Return `True` if the key's run has failed, and a new run should take over the key."""
+    if envelope.on_failed_key == "return" or RunState(holder["state"]) not in REOPENABLE:
+        return False
+    # A new run would repeat the steps that the failed run has recorded.
+    return envelope.on_failed_key == "new" or not find_journaled(connection, [holder["id"]])
 
 
 class _CopySteps(NamedTuple):
@@ -116,7 +125,7 @@ class _Result:
         for change in self.changes:
             match change:
                 case _CopySteps(step, old_id, new_id):
-                    restart_from_step(self.context, self.connection, step, old_id, new_id)
+                    copy_journal(self.context, self.connection, step, old_id, new_id)
                 case _Supersede(new):
                     supersede(self.context, self.connection, new)
                 case _Replace(duplicate, new):
@@ -236,13 +245,13 @@ class Admission:
         expires_at = holder["key_expires_at"]
         is_expired = expires_at is not None and expires_at <= now
         current = find_current_holder(self._context, connection, holder["id"]) or holder
-        if envelope.on_failed_key == "new" and RunState(current["state"]) in REOPENABLE:
+        if _frees_key(connection, envelope, current):
             # This transaction or another may be giving the run a successor right now.
             current = find_current_holder(self._context, connection, current["id"], lock=True) or current
             replay = dict(result.successors).get(current["id"])
             if replay is not None:
                 current = {"id": replay, "state": RunState.QUEUED}
-        if is_expired or (envelope.on_failed_key == "new" and RunState(current["state"]) in REOPENABLE):
+        if is_expired or _frees_key(connection, envelope, current):
             is_unchanged = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]
             statement = update(runs).where(runs.c.id == holder["id"], *is_unchanged)
             if connection.execute(statement.values(idempotency_key=None, key_expires_at=None)).rowcount:

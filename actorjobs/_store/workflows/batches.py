@@ -63,6 +63,7 @@ from actorjobs._store.workflows.graph import (
     find_dependent_batches,
     find_failed_dependencies,
     is_active_parent,
+    is_awaited,
 )
 from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 
@@ -130,11 +131,6 @@ class BatchStore(Repository):
         new["created_at"] = self._context.now(connection)
         connection.execute(self._context.dialect.insert_or_ignore(batches), [new])
         return batch_id if key is None else connection.execute(query).scalar() or batch_id
-
-    @writes
-    def resume_filling(self, connection: Connection, batch_id: str) -> None:
-        """Let a handler continue filling a batch that it has already recorded."""
-        _reopen_for_filling(connection, batch_id)
 
     @writes
     def set_callbacks(self, connection: Connection, batch_id: str, callbacks: Mapping[str, Sequence[Envelope]]) -> None:
@@ -442,7 +438,7 @@ _IS_ABANDONED = and_(
 )
 """The SQL condition that a batch is unsealed but the run filling it has finished.
 
-See `ContextInternals.make_batch`.
+See `ContextInternals.next_batch_key`.
 """
 _IS_CLOSED = or_(batches.c.sealed_at.is_not(None), batches.c.canceled_at.is_not(None), _IS_ABANDONED)
 _IS_BUSY = or_(
@@ -647,14 +643,6 @@ def _reopen_for_filling(connection: Connection, batch_id: str) -> None:
         connection.execute(update(batches).where(batches.c.id == batch_id).values(state=BatchState.OPEN.value))
 
 
-def find_sealed_parents(connection: Connection, ids: Sequence[str]) -> set[str]:
-    """Return the sealed batches that directly contain any of these runs or batches."""
-    of_runs = select(runs.c.batch).where(among(runs.c.id, ids))
-    parents = union_all(of_runs, select(batches.c.parent).where(among(batches.c.id, ids)))
-    query = select(batches.c.id).where(batches.c.id.in_(parents), batches.c.sealed_at.is_not(None))
-    return set(connection.execute(query).scalars()) if ids else set()
-
-
 def detach_batches(connection: Connection, ids: Sequence[str]) -> None:
     """Change the keys of these batches and remove them from their parents.
 
@@ -725,6 +713,7 @@ def _is_awaited() -> ColumnElement[bool]:
     return or_(
         exists().where(dependencies.c.depends_on_id == batches.c.id, is_outside),
         exists().where(member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id, is_outside),
+        exists().where(member.c.batch.in_(batch_values), is_awaited(member.c.id)),
     )
 
 
@@ -746,13 +735,13 @@ def purge_batches(
     """
     parent = batches.alias("around")
     has_parent = exists().where(parent.c.id == batches.c.parent)
-    filler = func.substr(batches.c.key, 1, RUN_ID_LENGTH)  # See `ContextInternals.make_batch`.
+    filler = func.substr(batches.c.key, 1, RUN_ID_LENGTH)  # See `ContextInternals.next_batch_key`.
     deleted = 0
     for state, moment in until.items():
         ended = (batches.c.namespace == context.namespace, batches.c.state == state.value, batches.c.ended_at < moment)
         old = (
             select(batches.c.id)
-            .where(*ended, ~has_parent, ~_IS_AWAITED, ~is_active_parent(filler))
+            .where(*ended, ~has_parent, ~_IS_AWAITED, ~is_active_parent(filler, batches.c.created_at))
             .limit(1)
             .with_for_update(skip_locked=True, of=batches)
         )

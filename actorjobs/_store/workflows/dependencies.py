@@ -28,7 +28,7 @@ from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.records import Dependency, RunSummary, UnblockResult
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import batches, dependencies, runs
+from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.rows import Row, row_to_summary
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import (
@@ -45,9 +45,10 @@ from actorjobs._store.workflows.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.workflows.steps import notify_parents
+from actorjobs._store.workflows.inbox import adopt_messages
 from actorjobs._store.workflows.successors import restore_dependents, substitute
 from actorjobs._store.workflows.uniqueness import start_unique
+from actorjobs._store.workflows.wakeups import signal_waits
 from actorjobs.errors import ActorJobsError
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
@@ -57,13 +58,19 @@ SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
-_ANY_PENDING = text("""
+_ANY_PENDING = text(f"""
 SELECT 1 FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
 UNION ALL
 SELECT 1 FROM (
   SELECT id FROM actorjobs_batches WHERE namespace = :namespace AND state IN ('open', 'running') LIMIT 1) found
+UNION ALL
+SELECT 1 FROM (SELECT 1 AS one) one WHERE {HAS_WAITS_SQL}
 """)
-_FIRST_ROWS = text(f"SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TABLE_ROWS}")
+_FIRST_ROWS = text(f"""
+SELECT * FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TABLE_ROWS}) found
+UNION ALL
+SELECT * FROM (SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}' LIMIT {SMALL_TABLE_ROWS}) found
+""")
 _BLOCKED = (
     select(dependencies.c.dependent_id)
     .join(runs, runs.c.id == dependencies.c.dependent_id)
@@ -122,8 +129,8 @@ class DependencyStore(Repository):
             ended = {row[0] for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return UnblockResult()
-        notify = partial(notify_parents, self._context, ended=ended)
-        resumed, deferred = await self._context.database.write(notify) if ended else ((), ())
+        signal = partial(signal_waits, self._context, ended=ended)
+        resumed, deferred = await self._context.database.write(signal) if ended else ((), ())
 
         def find(connection: Connection) -> Candidates:
             ids = {"ids": list(ended)}
@@ -140,8 +147,11 @@ class DependencyStore(Repository):
         )
         if not await check:
             return UnblockResult()
-        resumed, _ = await self._context.database.write(partial(notify_parents, self._context))
+        resumed = await self._context.database.write(self._wake_missed)
         return _with_due(await self._advance(self._find_missed), resumed)
+
+    def _wake_missed(self, connection: Connection) -> Sequence[NextAttempt]:
+        return [*signal_waits(self._context, connection)[0], *adopt_messages(self._context, connection, None)]
 
     def _find_missed(self, connection: Connection) -> Candidates:
         namespace = self._context.namespace
@@ -492,5 +502,5 @@ def _cancel(connection: Connection, reasons: Mapping[str, str], now: datetime) -
     """Cancel blocked runs, keeping their dependencies in case they are retried."""
     rows = _lock_blocked(connection, reasons)
     for reason, group in groupby(sorted(rows, key=lambda row: reasons[row["id"]]), lambda row: reasons[row["id"]]):
-        changes.cancel(connection, list(group), now, reason, None)
+        changes.cancel(connection, list(group), now, reason, None, force=True)
     return [replace(row_to_summary(row), state=RunState.CANCELED) for row in rows]

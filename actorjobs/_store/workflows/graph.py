@@ -7,12 +7,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, and_, or_, select
+from sqlalchemy import ColumnElement, Connection, and_, or_, select, text
 
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, batches, dependencies, runs, steps
+from actorjobs._store.schema.tables import (
+    HAS_STEPS_SQL,
+    KEEPS_RESULT,
+    WAITING_SQL,
+    as_indexed,
+    batches,
+    dependencies,
+    runs,
+    steps,
+    waits,
+)
 
 BATCH_SIZE = 500
 """The maximum number of IDs per query."""
@@ -40,18 +51,40 @@ _DEPENDENTS = (
 )
 
 
-def is_active_parent(parent_id: ColumnElement[str]) -> ColumnElement[bool]:
-    """Build the SQL condition that a parent run has steps and is unfinished.
+def find_journaled(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the IDs of the runs that have a journal."""
+    query = select(runs.c.id).where(among(runs.c.id, run_ids), text(HAS_STEPS_SQL))
+    return set(connection.execute(query).scalars()) if run_ids else set()
 
-    The runs and batches that such a parent has created must not be purged. Its next
-    attempt looks them up and would create them again if they were missing.
+
+def is_active_parent(parent_id: ColumnElement[str], created_at: ColumnElement[Any]) -> ColumnElement[bool]:
+    """Build the SQL condition that a durable parent may still need a run or batch.
+
+    The parent may repeat the step that created it, and would then create it again. That
+    is no longer possible once the parent has succeeded or continued as new.
     """
     parent = runs.alias("maker")
-    unfinished_steps = (
-        select(steps.c.run_id).join(parent, parent.c.id == steps.c.run_id).where(parent.c.finished_at.is_(None))
+    journal = (
+        select(steps.c.run_id)
+        .join(parent, parent.c.id == steps.c.run_id)
+        .where(steps.c.run_id == parent_id, parent.c.state != RunState.SUCCEEDED.value)
+        .where(or_(parent.c.continued_at.is_(None), parent.c.continued_at <= created_at))
     )
     # Use a scalar subquery, because PostgreSQL may read all steps for an EXISTS.
-    return unfinished_steps.where(steps.c.run_id == parent_id).limit(1).scalar_subquery().is_not(None)
+    return journal.limit(1).scalar_subquery().is_not(None)
+
+
+def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
+    """Build the SQL condition that a durable handler may still read a run's outcome."""
+    waiter = runs.alias("waiter")
+    # Two failed runs that were waiting for each other must not keep each other forever.
+    may_be_retried = (waits.c.state == KEEPS_RESULT) & (waiter.c.state != RunState.SUCCEEDED.value)
+    query = (
+        select(waits.c.run_id)
+        .join(waiter, waiter.c.id == waits.c.run_id)
+        .where(waits.c.awaited_id == run_id, or_(waiter.c.finished_at.is_(None), may_be_retried))
+    )
+    return query.limit(1).scalar_subquery().is_not(None)
 
 
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:

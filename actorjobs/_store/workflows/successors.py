@@ -14,15 +14,15 @@ from typing import Any
 
 from sqlalchemy import Connection, case, delete, or_, select, update
 
+from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext, record_event, update_run
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import dependencies, runs, schedules
+from actorjobs._store.schema.tables import dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
 from actorjobs._store.workflows.graph import find_transitive_dependents
-from actorjobs._store.workflows.steps import BLOCKS_START
 
 KEY_COLUMNS = tuple(runs.c[name] for name in ("id", "state", "replayed_as", "batch", "reason"))
 SUPERSEDED = "superseded by a newer run with the same unique key"
@@ -66,7 +66,8 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     """Link finished runs to the new runs that repeat them.
 
     `successors` contains `(old ID, new ID)` pairs. If the old run did not succeed, the
-    new run also takes over its batches and dependents.
+    new run also takes over its batches, its dependents, and the messages it has not
+    received.
     """
     if not successors:
         return
@@ -91,6 +92,8 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     # were canceled with the old run, such as later chain links, and a dependent that has its
     # own successor must stay canceled.
     for old, new in failed:
+        unread = messages.c.recipient_id == old["id"], messages.c.state == MessageState.PENDING.value
+        connection.execute(update(messages).where(*unread).values(recipient_id=new["id"]))
         transfer_batches(context, connection, old["id"], new["id"])
         transfer_relations(context, connection, old, new)
 
@@ -100,7 +103,7 @@ def reopened_values(now: datetime) -> dict[str, Any]:
 
     The run keeps its remaining attempts, or gets one more if none remain.
     """
-    cleared = ("finished_at", "expires_at", "cancel_requested_at", "reason", "replayed_as")
+    cleared = ("finished_at", "expires_at", "cancel_requested_at", "cancel_forced_at", "reason", "replayed_as")
     max_attempts = case((runs.c.max_attempts > runs.c.failures, runs.c.max_attempts), else_=runs.c.failures + 1)
     counters = {"lost_attempts": 0, "max_attempts": max_attempts, "seq": runs.c.seq + 1}
     return {
@@ -170,13 +173,12 @@ def substitute(context: StoreContext, connection: Connection, old: Row, new: Row
     new_batch = select(runs.c.batch).where(runs.c.id == new["id"], runs.c.batch.is_not(None))
     # A run or batch that already depends on `new` must not get a second dependency on it.
     already_dependent = connection.execute(new_dependents.union_all(new_batch)).scalars().all()
-    # A suspended handler keeps waiting for `old`. The message that resumes it names the successor.
-    depends_on_old = dependencies.c.depends_on_id == old["id"], BLOCKS_START
+    depends_on_old = dependencies.c.depends_on_id == old["id"]
     if already_dependent:
         connection.execute(
-            delete(dependencies).where(*depends_on_old, dependencies.c.dependent_id.in_(already_dependent))
+            delete(dependencies).where(depends_on_old, dependencies.c.dependent_id.in_(already_dependent))
         )
-    connection.execute(update(dependencies).where(*depends_on_old).values(depends_on_id=new["id"]))
+    connection.execute(update(dependencies).where(depends_on_old).values(depends_on_id=new["id"]))
 
 
 def add_to_batch(context: StoreContext, connection: Connection, batch: str, run_id: str) -> None:

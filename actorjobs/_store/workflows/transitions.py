@@ -18,25 +18,44 @@ from actorjobs._store.schema.tables import FINISHED_DIGEST, dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row, from_json
 from actorjobs._store.workflows.batches import reopen_batches
+from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
 from actorjobs._store.workflows.uniqueness import acquire_unique_key
+from actorjobs._store.workflows.wakeups import wake
 from actorjobs.errors import DuplicateRun
 
 
-def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: str | None, by: str | None) -> list[Row]:
-    """Cancel the waiting runs, and request cancellation of the running runs.
+def cancel(
+    connection: Connection,
+    rows: Sequence[Row],
+    now: datetime,
+    reason: str | None,
+    by: str | None,
+    *,
+    force: bool = False,
+) -> list[Row]:
+    """Cancel waiting runs, and request cancellation of the runs that have started.
+
+    A run with a journal is woken so that it can compensate, unless `force` is set.
 
     Returns:
-        The rows that were affected, with their values from before the change.
+        The rows that were affected, with their new `state`.
     """
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
-    running = [row for row in rows if row["state"] == RunState.RUNNING and row["cancel_requested_at"] is None]
-    if waiting:
-        _finish(connection, waiting, RunState.CANCELED, now, reason, by)
-    if running:
-        _change_all(connection, running, cancel_requested_at=now, reason=sanitize_text(reason))
-        record_event(connection, running, "cancel_requested", RunState.RUNNING, now, reason, by)
-    return [*waiting, *running]
+    suspended = set[str]() if force else find_journaled(connection, [row["id"] for row in waiting])
+    finished = [row for row in waiting if row["id"] not in suspended]
+    started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
+    requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
+    if finished:
+        _finish(connection, finished, RunState.CANCELED, now, reason, by)
+    if requested:
+        values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
+        _change_all(connection, requested, **values, reason=sanitize_text(reason))
+        wake(connection, requested, now)
+    for state in {row["state"] for row in requested}:
+        group = [row for row in requested if row["state"] == state]
+        record_event(connection, group, "cancel_requested", RunState(state), now, reason, by)
+    return [*({**row, "state": RunState.CANCELED.value} for row in finished), *requested]
 
 
 def fail(connection: Connection, rows: Sequence[Row], now: datetime, reason: str) -> None:

@@ -24,9 +24,10 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
 from actorjobs._store.context import StoreContext, fence_conditions, record_event, update_run
-from actorjobs._store.schema.tables import SENT, attempts, dependencies, runs, steps
+from actorjobs._store.schema.tables import attempts, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_relations
 
 PRESERVED_COLUMNS = (
@@ -147,8 +148,7 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
 
 def is_replaceable(connection: Connection, duplicate: Row) -> bool:
     """Return `True` if a run is waiting and has not recorded any steps."""
-    has_steps = select(steps.c.name).where(steps.c.run_id == duplicate["id"], steps.c.attempt != SENT).limit(1)
-    return duplicate["state"] in WAITING and connection.execute(has_steps).first() is None
+    return duplicate["state"] in WAITING and not find_journaled(connection, [duplicate["id"]])
 
 
 def acquire_unique_key(connection: Connection, row: Row, digest: str | None, **values: Any) -> bool:

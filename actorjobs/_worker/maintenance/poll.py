@@ -10,7 +10,6 @@ from actorjobs._brokers.notifier import Listener
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
-from actorjobs._model.run import CancelReason
 from actorjobs._store.records import PollResult
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.status import WorkerStatus
@@ -92,5 +91,5 @@ class Poller:
             partitions.settings = result.limits
             for queue in result.limited:
                 self.services.notifier.wake(queue)
-        for run_id in result.cancel:
-            self.executor.cancel(run_id, CancelReason.CANCELED)
+        for run_id, force in result.cancel.items():
+            self.executor.request_cancel(run_id, force=force)

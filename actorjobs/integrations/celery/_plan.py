@@ -13,7 +13,7 @@ from pydantic_core import to_jsonable_python
 
 from actorjobs._jobs import ArgsDispatchable, Definition, Dispatchable
 from actorjobs._jobs.payloads import ParametersPayload
-from actorjobs._jobs.steps.names import DISPATCH
+from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
 from actorjobs._runtime import Runtime
 from actorjobs._support.frozen import frozen
@@ -137,7 +137,7 @@ class MessageRuns:
     def _envelope(self, definition: Definition, call: Call, previous: Envelope | None = None) -> Envelope:
         self._count += 1
         takes_result = previous is not None and not call.is_immutable
-        key = f"{DISPATCH}celery)/{self._key}/{self._count}"
+        key = f"{GENERATED_KEY}celery)/{self._key}/{self._count}"
         options = {**call.options, "idempotency_key": key, "on_failed_key": "return"}
         if calls_task(definition):
             passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}

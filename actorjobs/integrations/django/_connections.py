@@ -45,3 +45,9 @@ def fresh_connections() -> Generator[None]:
     finally:
         reset_queries()
         close_old_connections()
+
+
+def is_in_atomic_block() -> bool:
+    """Return `True` if this thread is inside `atomic()`, other than a `TestCase`'s own."""
+    blocks = (block for connection in connections.all(initialized_only=True) for block in connection.atomic_blocks)
+    return any(not getattr(block, "_from_testcase", False) for block in blocks)

@@ -7,11 +7,11 @@ import django
 from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 
-from actorjobs._engine.framework_hooks import around_calls, around_threads, first_imports
 from actorjobs._jobs.declare.schedule import envelope_adapters
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
-from actorjobs.integrations.django._connections import ScopedConnections, fresh_connections
+from actorjobs._support.framework_hooks import around_calls, around_threads, first_imports, transaction_checks
+from actorjobs.integrations.django._connections import ScopedConnections, fresh_connections, is_in_atomic_block
 from actorjobs.integrations.django._schema import sync_schema
 
 
@@ -32,6 +32,7 @@ class ActorjobsConfig(AppConfig):
         post_migrate.connect(sync_schema, sender=self)
         around_calls.append(ScopedConnections)
         around_threads.append(fresh_connections)
+        transaction_checks.append(is_in_atomic_block)
         first_imports.append("actorjobs.integrations.django.main")
 
 

@@ -119,12 +119,12 @@ class Tracer:
     def step(self, name: str) -> Generator[None]:
         """Trace the block as a step of the current attempt.
 
-        The span name omits everything from the first `:` or `#`, because that part
-        varies between runs.
+        The span name is the first word of the step's name, without its scopes, because
+        the rest varies between runs.
         """
         span: Span = trace.INVALID_SPAN
         try:
-            prefix = re.split("[:#]", name, maxsplit=1)[0]
+            prefix = re.split("[: ]", name, maxsplit=1)[0].rpartition("/")[2]
             span = self._tracer.start_span(f"step {prefix}", attributes={names.STEP: name})
         except Exception:
             logger.exception("Failed to start a step span")

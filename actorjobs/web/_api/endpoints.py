@@ -59,6 +59,8 @@ class RunActionBody(Body):
 
     reason: str | None = None
     at: str | None = Field(None, description=_DUE_TIME_DESCRIPTION)
+    children: bool = Field(False, description="For `cancel`, also cancel the runs that the run has dispatched.")
+    force: bool = Field(False, description="For `cancel`, stop a durable run without letting it compensate.")
 
 
 class ReplayBody(Body):
@@ -250,7 +252,9 @@ async def update_run(ctx: RequestContext) -> Any:
     actions.require_action(ctx, action)
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, RunActionBody)
-    await actions.apply_action(ctx, action, run, reason=body.reason, at=body.at)
+    await actions.apply_action(
+        ctx, action, run, reason=body.reason, at=body.at, children=body.children, force=body.force
+    )
     return None if action == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
 
 
@@ -281,8 +285,10 @@ async def reveal_secrets(ctx: RequestContext) -> Any:
 
 async def send_message(ctx: RequestContext) -> Any:
     """Send a message to a run."""
+    require(ctx.user, "send")
+    run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, MessageBody)
-    await actions.send_message(ctx, body.name, body.value, key=body.key)
+    await ctx.runtime.runs.send(run.id, body.name, body.value, key=body.key)
     return None
 
 

@@ -22,7 +22,7 @@ from actorjobs.web._auth.scope import DIMENSIONS, Scope
 logger = logging.getLogger("actorjobs.dashboard")
 
 Permission: TypeAlias = Literal[
-    "view", "payloads", "retry", "cancel", "queues", "delete", "dispatch", "audit", "secrets"
+    "view", "payloads", "retry", "cancel", "send", "queues", "delete", "dispatch", "audit", "secrets"
 ]
 """The name of a permission. See `User` for what each one allows."""
 Role: TypeAlias = Literal["viewer", "support", "operator", "admin"]
@@ -52,9 +52,10 @@ class User:
     | `payloads` | Viewing redacted payloads, results and error messages | `support`    |
     | `retry`    | Retrying, replaying and rescheduling runs             | `support`    |
     | `cancel`   | Canceling runs                                        | `support`    |
+    | `send`     | Sending messages to durable runs, such as approvals   | `operator`   |
     | `queues`   | Changing queues, limits and schedules                 | `operator`   |
     | `delete`   | Deleting runs                                         | `operator`   |
-    | `dispatch` | Dispatching runs and sending messages                 | `operator`   |
+    | `dispatch` | Dispatching runs                                      | `operator`   |
     | `audit`    | Reading the audit log                                 | `operator`   |
     | `secrets`  | Revealing redacted values                             | `admin`      |
 
@@ -68,6 +69,7 @@ class User:
     Example:
         ```python
         User(name="ann", role="support", tenants=["acme"])
+        User(name="bob", role="support", permissions=["send"], jobs=["refunds:approve"])
         User(name="billing-service", permissions=["dispatch"], queues=["billing"])
         ```
     """

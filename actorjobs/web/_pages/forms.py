@@ -48,7 +48,13 @@ def build_fields(
     If the job is not registered or its payload is not an object with properties, the
     result is a single JSON input.
     """
-    schema = payload_schema(definition) if definition is not None else {}
+    return build_schema_fields(payload_schema(definition) if definition is not None else {}, payload, form)
+
+
+def build_schema_fields(
+    schema: Mapping[str, Any], payload: Any, form: Mapping[str, Sequence[str]] | None = None
+) -> list[Field]:
+    """Build the inputs for a JSON Schema. See `build_fields`."""
     properties = cast("dict[str, dict[str, Any]]", schema.get("properties") or {})
     submitted = {name: texts[0] for name, texts in (form or {}).items()}
     if not properties or not isinstance(payload, Mapping | None):

@@ -10,15 +10,13 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
-import orjson
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, LAST_ERROR, SLEEPING
+from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, CANCELING, LAST_ERROR, SLEEPING
+from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
-from actorjobs._jobs.steps.names import awaited_messages
-from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
@@ -27,6 +25,7 @@ from actorjobs.web import _actions as actions
 from actorjobs.web._actions import allowed_actions, parse_due_time
 from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload
+from actorjobs.web._pages.messages import build_message_forms, find_awaited_messages
 from actorjobs.web._pages.run_table import AWAITING_LABELS, build_rows, summarize_payload
 from actorjobs.web._render.formatting import localize_times, plural
 from actorjobs.web._render.redaction import restore_secrets
@@ -55,6 +54,7 @@ STATES: Final = (
     RunState.EXPIRED,
 )
 MAX_CHILDREN: Final = 20
+MAX_AWAITED_NAMES: Final = 3
 MAX_SELECTED_RUNS: Final = 1000
 MAX_DETAIL_LENGTH: Final = 120
 """The length at which history details are cut off. Errors appear in full elsewhere."""
@@ -198,28 +198,30 @@ async def search_runs(
 
 
 async def show_run(ctx: RequestContext) -> Response:
-    """Render a run with its timeline, errors, payload and history."""
+    """Render a run with its timeline, errors, journal, messages, payload and history."""
     run = await ctx.data.run(ctx.request.path_params["id"])
     runs = ctx.runtime.runs
     scope = ctx.user.scope
-    attempts, steps, history, explanation, children = await asyncio.gather(
+    attempts, steps, messages, history, explanation, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
+        runs.messages(run.id),
         runs.history(run.id),
         runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains),
         runs.list(**scope.restrict(parent=run.id, since=run.inserted_at), limit=MAX_CHILDREN),
     )
     now = await ctx.data.now()
-    redactor = await ctx.redactor.for_run(run)
+    redactor = await ctx.redactor.for_run(run, steps, messages)
     can_read = "payloads" in ctx.user.permissions
-    [redacted] = await ctx.redactor.redact([run])
+    redacted = await asyncio.to_thread(redactor.run, run) if can_read else (await ctx.redactor.redact([run]))[0]
     errors = _match_errors(attempts, redacted)
     attempts = [replace(attempt, error=error) for attempt, error in zip(attempts, errors, strict=True)]
     # Skip the reasons that suggest CLI commands, and the last error, which has its own panel.
     reasons = [
         redactor.text(reason) for reason in explanation.reasons if can_read and not reason.startswith(("`", LAST_ERROR))
     ]
-    messages = awaited_messages(steps) if run.state not in TERMINAL else []
+    open_entries = find_open_entries(run, steps)
+    awaited = find_awaited_messages(open_entries)
     resumptions = find_resumptions(attempts)
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
@@ -232,11 +234,13 @@ async def show_run(ctx: RequestContext) -> Response:
         attempts=attempts,
         resumptions=resumptions,
         error=redacted.errors[-1] if redacted.errors and run.state is not RunState.SUCCEEDED else None,
-        messages=messages if "dispatch" in ctx.user.permissions else [],
+        journal=await ctx.redactor.redact_journal(run, steps, messages),
+        open_entries={entry.name for entry in open_entries},
+        message_forms=build_message_forms(ctx, run, awaited),
         history=[(entry, _format_details(entry, redactor) if can_read else "") for entry in history],
         run_status=explanation.status,
-        state_label=_describe_state(run, explanation.status, messages, len(resumptions)),
-        is_awaiting=explanation.status in AWAITING_LABELS,
+        state_label=_describe_state(run, explanation.status, list(awaited), len(resumptions)),
+        is_awaiting=explanation.status in (*AWAITING_LABELS, CANCELING),
         estimated_end=_estimate_end(redacted),
         reasons=[localize_times(reason, now, ctx.render.zone) for reason in reasons],
         timeline=build_timeline(redacted, attempts, steps, children.runs, history, now, ctx.render.clock),
@@ -253,11 +257,13 @@ async def show_run(ctx: RequestContext) -> Response:
 def _describe_state(run: Run, status: str, messages: Sequence[str], resumptions: int) -> str | None:
     """Return the text to show instead of the state of a suspended or resumed run."""
     if status == AWAITING_MESSAGE and messages:
-        return "Waiting for " + ", ".join(f'"{name}"' for name in messages)
+        names = ", ".join(f'"{name}"' for name in messages[:MAX_AWAITED_NAMES])
+        more = len(messages) - MAX_AWAITED_NAMES
+        return f"Waiting for {names}" + (f" and {more} more" if more > 0 else "")
     if status in AWAITING_LABELS:
         return AWAITING_LABELS[status]
-    if status == SLEEPING:
-        return "Sleeping"
+    if status in (SLEEPING, CANCELING):
+        return status.capitalize()
     if run.state is RunState.SUCCEEDED and resumptions:
         return f"Succeeded (resumed {'once' if resumptions == 1 else plural(resumptions, 'time')})"
     return None
@@ -291,7 +297,15 @@ async def update_run(ctx: RequestContext) -> Response:
     form = await ctx.form()
     if action == "replay":
         _check_not_replayed(run, form)
-    result = await actions.apply_action(ctx, action, run, reason=form_value(form, "reason"), at=form_value(form, "at"))
+    result = await actions.apply_action(
+        ctx,
+        action,
+        run,
+        reason=form_value(form, "reason"),
+        at=form_value(form, "at"),
+        children=form_value(form, "children") is not None,
+        force=form_value(form, "force") is not None,
+    )
     if action == "delete":
         return ctx.render.redirect("/runs")
     return ctx.render.redirect(f"/runs/{result if action == 'replay' else run.id}")
@@ -308,18 +322,6 @@ def _get_contents(run: Run) -> dict[str, object]:
     fields = {name: getattr(run, name) for name in ("payload", "result", *OTHER_JSON_FIELDS)}
     fields["errors"] = [error.message for error in run.errors]
     return {name: value for name, value in fields.items() if value not in (None, {}, [])}
-
-
-async def send_message(ctx: RequestContext) -> Response:
-    """Send a message to a run. A value that is not valid JSON is sent as a string."""
-    form = await ctx.form()
-    text = form_value(form, "value") or ""
-    try:
-        value = orjson.loads(text or "null")
-    except orjson.JSONDecodeError:
-        value = text
-    run = await actions.send_message(ctx, form_value(form, "name") or "", value)
-    return ctx.render.redirect(f"/runs/{run.id}")
 
 
 async def edit_and_replay(ctx: RequestContext) -> Response:

@@ -10,8 +10,9 @@ from typing import Any, Final, cast
 import orjson
 
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
-from actorjobs._model.run import Run
-from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._model.journal import MessageRecord, StepRecord
+from actorjobs._model.run import ErrorInfo, Run
+from actorjobs._runtime.redaction import JournalView, RedactorRegistry
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, require
 from actorjobs.web._data import Queries
@@ -36,9 +37,11 @@ class UserRedactor:
         self._redactors.update(await self._data.workers())
         return self._redactors
 
-    async def for_run(self, run: Run) -> Redactor:
-        """Return the redactor for the secrets of a run."""
-        redactor = (await self.refresh()).for_run(run)
+    async def for_run(
+        self, run: Run, steps: Sequence[StepRecord] = (), messages: Sequence[MessageRecord] = ()
+    ) -> Redactor:
+        """Return the redactor for the secrets of a run and of its journal."""
+        redactor = await asyncio.to_thread((await self.refresh()).for_journal, run, steps, messages)
         # The first call scans the payload for secrets, so make it off the event loop.
         await asyncio.to_thread(redactor.text, run.id)
         return redactor
@@ -66,6 +69,23 @@ class UserRedactor:
         # Payloads can be large, and the event loop is shared with the host application.
         return await asyncio.to_thread(redact_all)
 
+    async def redact_journal(
+        self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord]
+    ) -> JournalView:
+        """Select and redact a run's journal entries and messages for this user."""
+        if not steps and not messages:
+            return JournalView()
+        view = await asyncio.to_thread((await self.refresh()).redact_journal, run, steps, messages)
+        if "payloads" in self._user.permissions:
+            return view
+        return view._replace(
+            steps=[
+                replace(step, result=None, checkpoint=None, error=step.error and _strip_error(step.error))
+                for step in view.steps
+            ],
+            messages=[replace(message, value=None, reason=None) for message in view.messages],
+        )
+
     async def reveal(self, run_id: str, reason: str | None) -> Run:
         """Write an audit entry, then return the run with its secrets."""
         require(self._user, "payloads")
@@ -75,9 +95,13 @@ class UserRedactor:
         return run
 
 
+def _strip_error(error: ErrorInfo) -> ErrorInfo:
+    return replace(error, message="", stack="", frames=())
+
+
 def _strip_contents(run: Run) -> Run:
     """Remove the data that requires the `payloads` permission."""
-    errors = tuple(replace(error, message="", stack="", frames=()) for error in run.errors)
+    errors = tuple(map(_strip_error, run.errors))
     hidden: dict[str, Any] = {"payload": None, "result": None, **OTHER_JSON_FIELDS}
     return replace(run, **hidden, errors=errors)
 

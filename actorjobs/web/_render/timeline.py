@@ -11,9 +11,10 @@ from typing import Final, NamedTuple, TypeAlias
 from markupsafe import Markup
 
 from actorjobs._admin.diagnostics.explain import format_duration
-from actorjobs._jobs.steps.names import RUN_WAIT, SLEEP, is_wait, message_name
+from actorjobs._admin.diagnostics.journal import find_open_entries
+from actorjobs._model.journal import StepKind, StepRecord, StepState
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState, StepRecord
+from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState
 from actorjobs.web._render import charts
 from actorjobs.web._render.formatting import plural
 
@@ -165,6 +166,8 @@ def _build_rows(
     if history and history[0].state is RunState.SCHEDULED:
         wait = _Wait("scheduled", "Waited until due", "Waiting until due")
     resumptions = find_resumptions(attempts)
+    open_entries = find_open_entries(run, steps)
+    continued = {entry.attempt for entry in history if entry.event == "continued"}
     omitted = len(attempts) - MAX_ATTEMPTS
     for index, attempt in enumerate(attempts):
         start = max(attempt.started_at or at, at)
@@ -177,7 +180,10 @@ def _build_rows(
             yield _build_attempt_row(attempt, start, end, resumed=attempt.number in resumptions)
             yield from _build_nested_rows(attempt, start, end, steps, children, now)
         at = end
-        wait = _describe_wait_after(attempt, steps, start)
+        if attempt.number in continued:
+            wait = _Wait("queued", "Continued as new", "Continuing as new")
+        elif index >= omitted:  # The wait before an omitted attempt is not shown.
+            wait = _describe_wait_after(attempt, steps, open_entries)
     if run.state not in TERMINAL and run.state is not RunState.RUNNING:
         yield from _build_wait_row(wait, at, now, ongoing=True)
 
@@ -200,10 +206,10 @@ def _build_wait_row(wait: _Wait, start: datetime, end: datetime, *, ongoing: boo
         )
 
 
-def _describe_wait_after(attempt: Attempt, steps: Sequence[StepRecord], start: datetime) -> _Wait:
+def _describe_wait_after(attempt: Attempt, steps: Sequence[StepRecord], open_entries: Sequence[StepRecord]) -> _Wait:
     match attempt.outcome:
         case Outcome.SUSPENDED:
-            return _describe_suspension(steps, start, attempt.ended_at)
+            return _describe_suspension(attempt, steps, open_entries)
         case Outcome.SNOOZED:
             return _Wait("sleep", "Snoozed", "Snoozed")
         case Outcome.SUCCEEDED | Outcome.CANCELED:
@@ -214,23 +220,27 @@ def _describe_wait_after(attempt: Attempt, steps: Sequence[StepRecord], start: d
             return _Wait("retrying", "Waited to retry", "Waiting to retry")
 
 
-def _describe_suspension(steps: Sequence[StepRecord], start: datetime, end: datetime | None) -> _Wait:
-    """Describe the sleep or wait that suspended an attempt.
-
-    The cause is the last sleep or wait recorded during the attempt. If there is none,
-    the cause is the first wait recorded after the attempt, because a wait is recorded
-    again when its message arrives.
-    """
-    candidates = [step for step in steps if step.at and (step.name.startswith(SLEEP) or is_wait(step.name))]
-    during = [step for step in candidates if step.at and end and start <= step.at <= end]
-    later = [step for step in candidates if step.at and end and step.at > end and is_wait(step.name)]
-    for cause in (during[-1:] or later)[:1]:
-        if cause.name.startswith(RUN_WAIT):
-            return _Wait("queued", "Waited for another run", "Waiting for another run")
-        if is_wait(cause.name):
-            name = message_name(cause.name)
-            return _Wait("queued", f'Waited for "{name}"', f'Waiting for "{name}"')
-    return _Wait("sleep", "Slept", "Sleeping")
+def _describe_suspension(attempt: Attempt, steps: Sequence[StepRecord], open_entries: Sequence[StepRecord]) -> _Wait:
+    """Describe the operation that had started, but not finished, when an attempt ended."""
+    finished_later = [step for step in steps if step.state is not StepState.PENDING and step.attempt > attempt.number]
+    causes = [
+        step
+        for step in (*finished_later, *open_entries)
+        if step.started_at and attempt.ended_at and step.started_at <= attempt.ended_at
+    ]
+    cause = min(causes, key=lambda step: step.kind is not StepKind.WAIT, default=None)
+    if cause is None:
+        return _Wait("sleep", "Suspended", "Suspended")
+    if cause.kind is StepKind.SLEEP:
+        return _Wait("sleep", "Slept", "Sleeping", cause.name)
+    if cause.kind is not StepKind.WAIT:
+        return _Wait("retrying", "Waited for the next try", "Waiting for the next try", cause.name)
+    names = [cause.source] if cause.source and not cause.other_run else cause.awaited_messages
+    sources = [f'"{name}"' for name in names] + (["another run"] if cause.other_run or cause.awaited_runs else [])
+    if not sources:  # The wait has timed out or was canceled.
+        return _Wait("queued", "Waited", "Waiting", cause.name)
+    awaited = " or ".join(sources)
+    return _Wait("queued", f"Waited for {awaited}", f"Waiting for {awaited}")
 
 
 def _build_attempt_row(attempt: Attempt, start: datetime, end: datetime, *, resumed: bool) -> Row:
@@ -260,12 +270,10 @@ def _build_nested_rows(
 ) -> Iterator[Row]:
     """Yield the rows for the steps and child runs of an attempt.
 
-    Only the end of a step is recorded, so each step is drawn from the end of the
-    previous step.
+    An entry records only its latest try, so a step appears in the attempt of that try.
     """
-    # Internal records, such as sleeps and waits, have a parenthesis in their names.
-    user_steps = [step for step in steps if step.at and "(" not in step.name]
-    cached = [step.name for step in user_steps if step.at and step.at < start]
+    steps = [step for step in steps if step.kind in (StepKind.STEP, StepKind.DISPATCH)]
+    cached = [step.name for step in steps if step.state is StepState.DONE and step.attempt < attempt.number]
     if cached:
         more = f" and {len(cached) - 3} more" if len(cached) > 3 else ""
         label = ", ".join(cached[:3]) + more
@@ -273,16 +281,11 @@ def _build_nested_rows(
             kind="cached", icon="cached", label=label, note="cached", segments=[("cached", start, start)], depth=1
         )
     rows: list[tuple[datetime, Row]] = []
-    at = start
-    for step in user_steps:
-        if step.at is not None and start <= step.at <= end:
-            error_note = None if step.error is None else "caught"
-            rows.append((at, _build_step_row(step.name, at, step.at, error_note)))
-            at = step.at
-    if user_steps and attempt.error is not None and attempt.error.frames and end > at:
-        # A step that fails the attempt is not recorded, so its row is named after the
-        # function that raised the error.
-        rows.append((at, _build_step_row(attempt.error.frames[-1].function, at, end, attempt.error.name)))
+    for step in steps:
+        if step.attempt == attempt.number:
+            step_start = min(max(step.started_at or start, start), end)
+            step_end = min(max(step.at or end, step_start), end)
+            rows.append((step_start, _build_step_row(step, step_start, step_end)))
     rows += [
         (child.inserted_at, _build_child_row(child, now)) for child in children if start <= child.inserted_at <= end
     ]
@@ -292,13 +295,21 @@ def _build_nested_rows(
         yield Row(kind="cached", icon="cached", label=f"{len(rows) - MAX_STEPS} more", depth=1)
 
 
-def _build_step_row(name: str, start: datetime, end: datetime, error_note: str | None) -> Row:
-    kind, icon = ("good", "succeeded") if error_note is None else ("bad", "dead_lettered")
+def _build_step_row(step: StepRecord, start: datetime, end: datetime) -> Row:
+    if step.state is StepState.DONE:
+        kind, icon, note = "good", "succeeded", f"{step.tries} tries" if step.failures else ""
+    elif step.state is StepState.CANCELED:
+        kind, icon, note = "wait", "canceled", "canceled"
+    elif step.failures:
+        icon = "dead_lettered" if step.state is StepState.FAILED else "retrying"
+        kind, note = "bad", step.error.name if step.error else ""
+    else:
+        kind, icon, note = "wait", "queued", "pending"
     return Row(
         kind=kind,
         icon=icon,
-        label=name,
-        note=error_note or "",
+        label=step.name,
+        note=note,
         segments=[(kind, start, end)],
         duration=format_duration(end - start),
         depth=1,

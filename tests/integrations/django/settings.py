@@ -30,6 +30,7 @@ DATABASES["default"]["TEST"] = {"NAME": DATABASES["default"]["NAME"]}
 
 INSTALLED_APPS = ["actorjobs.integrations.django", "tests.integrations.django.shop"]
 ACTORJOBS = {"schedules": "tests.integrations.django.shop.jobs.SCHEDULES", "queues": {"emails": 3}}
+ACTORJOBS["jobs"] = "tests.integrations.django.shop.durable.JOBS"
 ACTORJOBS |= dict.fromkeys(os.environ.get("EXTRA_SETTINGS", "").split())
 if django.VERSION >= (6, 0):
     INSTALLED_APPS += ["tests.integrations.django.errands", *os.environ.get("MORE_APPS", "").split()]

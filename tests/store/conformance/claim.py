@@ -14,7 +14,7 @@ from actorjobs._model.claims import Claim, ClaimRequest, Fence
 from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
-from actorjobs._store.workflows.steps import Message
+from actorjobs._store.workflows.inbox import Message
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.support import (
@@ -415,7 +415,7 @@ class Delivering(StoreFixtures):
         await accepted(store, envelope())
         [claim] = await take(store)
         assert await store.attempts.settle([ending(replace(claim, owner="other"))], skip_locked=True) == [None]
-        [result] = await store.steps.send([Message(run_id=run_id(), name="m", value="1")])
+        [result] = await store.inbox.send([Message(id=run_id(), recipient=run_id(), name="m", value="1")])
         assert isinstance(result, RunNotFound)
 
     async def test_running_lists_claims_of_one_owner(self, store: Store, peer: Store) -> None:

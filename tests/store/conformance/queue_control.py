@@ -86,11 +86,11 @@ class ControllingQueues(StoreFixtures):
             "a": QueueInfo(name="a", is_paused=True, reason="maintenance"),
             "b": QueueInfo(name="b", concurrency=4),
         }
-        assert dict(poll.cancel) == {first.run_id: NASTY}
-        await store.runs.cancel(second.run_id, None, None)
-        assert dict((await store.queues.poll(OWNER, [])).cancel) == {first.run_id: NASTY, second.run_id: None}
+        assert dict(poll.cancel) == {first.run_id: False}
+        await store.runs.cancel(second.run_id, None, None, force=True)
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {first.run_id: False, second.run_id: True}
         await end(store, first)
-        assert dict((await store.queues.poll(OWNER, [])).cancel) == {second.run_id: None}
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {second.run_id: True}
 
     async def test_poll_reports_due_times_and_needed_sweeps(self, store: Store) -> None:
         queues = [QUEUE, "later", "empty"]

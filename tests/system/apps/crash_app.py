@@ -78,7 +78,7 @@ async def callback(ctx: aj.JobContext) -> int:
 
 
 @aj.job("crash:order", queue="work", retry=aj.Retry(attempts=20, backoff=aj.Fixed(0.2)))
-async def order(ctx: aj.JobContext) -> tuple[int, str | None, str | None]:
+async def order(ctx: aj.DurableContext) -> tuple[int, str | None, str | None]:
     """Run three steps, sleep, and wait for two messages.
 
     Each step pauses after its effect, so that many kills happen before it is recorded.
@@ -104,7 +104,7 @@ async def order(ctx: aj.JobContext) -> tuple[int, str | None, str | None]:
 
     await ctx.step("charge", charge)
     booked = await ctx.step("book", book)
-    await ctx.sleep(2)  # A sleep of one second or less would not suspend the run.
+    await ctx.sleep("pause", 2)  # A sleep of one second or less would not suspend the run.
     result = (booked, await ctx.wait_for("part", str), await ctx.wait_for("part", str))
     await ctx.step("ship", ship)
     return result

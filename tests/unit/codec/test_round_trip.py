@@ -191,7 +191,7 @@ async def test_dispatches_steps_and_messages_are_checked() -> None:
 
     with RecordingDispatcher(), pytest.raises(aj.PayloadInvalid, match=r"payload\.cents"):
         await pay.dispatch(Price(cents=5))
-    with pytest.raises(aj.Fail, match=r"result\.cents"):
+    with pytest.raises(aj.NotDurable, match=r"result\.cents"):
         await fake_context().step("quote", quote)
     with pytest.raises(aj.ResultInvalid, match=r"result\.cents"):
         fake_context(messages={"price": [Price(cents=5)]})
@@ -217,7 +217,7 @@ async def test_a_checkpoint_is_checked() -> None:
     ],
 )
 async def test_an_ambiguous_undeclared_message_is_rejected(sent: object, kind: Any, message: str) -> None:
-    with pytest.raises(aj.ResultInvalid, match=message):
+    with pytest.raises(aj.ContextMissing, match=f"set aside.*{message}"):
         await fake_context(messages={"payment": [sent]}).wait_for("payment", kind)
 
 

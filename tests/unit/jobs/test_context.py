@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
+from actorjobs import DurableContext
 from actorjobs._jobs import Job, JobContext, current_context, job, running_context
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._model.run import Accepted, CancelReason, Envelope
-from actorjobs._runtime.inline import LocalSteps
 from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, InvalidOption, PayloadInvalid
 from actorjobs.testing import FakeContext, RecordingDispatcher, fake_context
 
@@ -48,8 +48,6 @@ class Build(Job[Note, str]):
 
 class FakeBackend:
     """A stand-in for the worker's attempt backend."""
-
-    steps = LocalSteps
 
     def __init__(self) -> None:
         self.saved: list[Any] = []
@@ -328,8 +326,8 @@ def test_a_fake_has_sensible_defaults() -> None:
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_fake_has_messages_and_results(is_async: bool) -> None:
-    def handler(ctx: JobContext) -> tuple[str | None, int | None, int | None]:
-        run = ctx.dispatch_sync(count, 5)
+    def handler(ctx: DurableContext) -> tuple[str | None, int | None, int | None]:
+        run = ctx.dispatch_sync("count", count, 5)
         return ctx.wait_for_sync("approval", str), ctx.wait_for_sync(run), ctx.wait_for_sync("late", int, timeout=5)
 
     async def main() -> tuple[str | None, int | None, int | None]:

@@ -86,7 +86,7 @@ class Recorder:
         self.calls.append(("wait", run_id, timeout))
         return self._run()
 
-    async def cancel(self, run_id: str, *, reason: str | None = None) -> Run:
+    async def cancel(self, run_id: str, *, reason: str | None = None, **_options: bool) -> Run:
         self.calls.append(("cancel", run_id, reason))
         return self._run()
 

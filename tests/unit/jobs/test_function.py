@@ -365,7 +365,6 @@ def test_parameters_may_have_any_name() -> None:
 def two_models(payload: Welcome, other: Receipt) -> None: ...
 def model_and_scalar(payload: Welcome, count: int) -> None: ...
 def model_ctx_scalar(payload: Welcome, ctx: JobContext, count: int) -> None: ...
-def context_first(ctx: JobContext, payload: Welcome) -> None: ...
 def keyword_payload(*, payload: Welcome) -> None: ...
 def keyword_context(payload: Welcome, *, ctx: JobContext) -> None: ...
 def context_last(count: int, ctx: JobContext) -> None: ...
@@ -413,7 +412,6 @@ def secret_payload(payload: SecretModel) -> None: ...
         (two_models, "A model cannot be combined with other parameters"),
         (model_and_scalar, "A model cannot be combined with other parameters"),
         (model_ctx_scalar, "A model cannot be combined with other parameters"),
-        (context_first, "ctx must come after the payload"),
         (keyword_payload, "cannot be keyword-only"),
         (keyword_context, "cannot be keyword-only"),
         (context_last, "ctx must be the first parameter"),
@@ -603,3 +601,12 @@ def test_dataclass_may_have_computed_fields() -> None:
     assert get_definition(read).decode_payload(encode(envelope.payload)) == {"scan": Scan("a.pdf"), "pages": 2}
     with pytest.raises(PayloadInvalid, match="unexpected keyword argument"):
         cast("Any", read).envelope(Scan("a.pdf"), size=1)
+
+
+def test_the_context_can_precede_the_payload() -> None:
+    @job("mail:context-first")
+    def context_first(ctx: JobContext, payload: Welcome) -> tuple[str, str]:
+        return type(ctx).__name__, type(payload).__name__
+
+    payload = Welcome.model_construct()
+    assert context_first.definition.invoke(payload, None, fake_context()) == ("FakeContext", "Welcome")

@@ -28,7 +28,7 @@ from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
-from actorjobs._store.sql.rows import StepRow, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import Row, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
 
@@ -162,16 +162,21 @@ class MysqlDialect(Dialect):
                 connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(),))
         return [row["state"] and RunState(row["state"]) for row in rows]
 
-    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now = to_naive(self.step_timestamp()) if self._clock.is_virtual else None
-        for chunk in _split_by_size(rows, lambda row: len(row["result"] or "") + len(row["error"] or "")):
-            encoded = [{**row, "due_at": None if row["due_at"] is None else to_naive(row["due_at"])} for row in chunk]
+    def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
+        now = to_naive(self._clock.now()) if self._clock.is_virtual else None
+        texts = ("result", "error", "checkpoint")
+        for chunk in _split_by_size(rows, lambda row: sum(len(row[name] or "") for name in texts)):
+            encoded = [
+                {**row, **{name: row[name] and to_naive(row[name]) for name in ("due_at", "started_at")}}
+                for row in chunk
+            ]
             connection.exec_driver_sql(sql.SAVE_STEPS, (now, orjson.dumps(encoded).decode(), now))
         ids = {row["run_id"] for row in rows}
-        owners = {row["owner"] for row in rows}
-        query = sql.SAVED_STEPS.format(ids=_placeholders(ids), owners=_placeholders(owners))
-        saved = connection.exec_driver_sql(query, (*ids, *owners))
-        return {(row["run_id"], row["name"]) for row in rows}.intersection((run_id, name) for run_id, name in saved)
+        names = {row["name"] for row in rows}
+        query = sql.SAVED_STEPS.format(ids=_placeholders(ids), names=_placeholders(names))
+        stored = {tuple(row) for row in connection.exec_driver_sql(query, (*ids, *names))}
+        versions = ((row["run_id"], row["name"], row["attempt"], row["seq"]) for row in rows)
+        return {version[:2] for version in versions if version in stored}
 
     def now(self, connection: Connection) -> datetime:
         """Return the server's time in UTC.
@@ -414,6 +419,8 @@ def _complete_settlement(row: dict[str, Any], run: Any, now: datetime | None) ->
     at: datetime = now or run.read_at
     if run.is_to_cancel and row["state"] != "succeeded":
         row.update(state="canceled", is_finished=True, reason=run.reason)
+    elif run.cancel_requested_at is not None and row["state"] not in ("succeeded", "dead_lettered"):
+        row["reason"] = run.reason  # See `KEEPS_REASON_SQL`.
     due = run.available_at if row["is_finished"] else at + timedelta(seconds=row["delay"])
     started_at = run.claimed_at + timedelta(seconds=row["started_after"])
     row.update(

@@ -15,7 +15,7 @@ from actorjobs._store.schema.tables import (
     WAITING_SQL,
 )
 from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
-from actorjobs._store.sql.rows import CLAIMED_SQL
+from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
 
 PRIORITIES = range(9, -1, -1)
 WAITING_STATES = ("scheduled", "queued", "retrying")
@@ -60,7 +60,7 @@ FROM ({priorities}) levels WHERE NOT {IS_PAUSED} ORDER BY levels.priority DESC""
 EARLIEST = _build_earliest_query("")
 LATER = _build_earliest_query("AND available_at > %s")
 
-CLAIMABLE = """(expires_at IS NULL OR expires_at > %s) AND cancel_requested_at IS NULL"""
+CLAIMABLE = """(expires_at IS NULL OR expires_at > %s)"""
 
 IS_KNOWN = """(version = 1
   OR version <= CAST(JSON_UNQUOTE(JSON_EXTRACT(%s, CONCAT('$."', job, '"'))) AS SIGNED))"""
@@ -96,7 +96,7 @@ WHERE id IN ({{ids}})
 
 LOCK_RUNNING = f"""
 SELECT id, attempt, claimed_by, claimed_at, available_at, reason, {TO_CANCEL_SQL} AS is_to_cancel,
-  UTC_TIMESTAMP(6) AS read_at
+  cancel_requested_at, UTC_TIMESTAMP(6) AS read_at
 FROM actorjobs_runs FORCE INDEX (PRIMARY) WHERE id IN ({{ids}}) AND state = 'running' ORDER BY id FOR UPDATE
 """
 
@@ -106,26 +106,31 @@ INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at,
 VALUES """
 END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
 
-SAVE_STEPS = """
-INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
-SELECT d.run_id, d.name, d.attempt, d.result, d.error, d.due_at, coalesce(%s, UTC_TIMESTAMP(6))
-FROM JSON_TABLE(%s, '$[*]' COLUMNS (
-    run_id varchar(36) PATH '$.run_id', attempt int PATH '$.attempt', owner varchar(64) PATH '$.owner',
-    name varchar(255) PATH '$.name', result longtext PATH '$.result', error longtext PATH '$.error',
-    due_at datetime(6) PATH '$.due_at')) d
+_STEP_TYPES = dict.fromkeys(STEP_COLUMNS, "longtext") | {"run_id": "varchar(36)", "owner": "varchar(64)"}
+_STEP_TYPES |= {"name": "varchar(255)", "seq": "int", "failures": "int", "attempt": "int"}
+_STEP_TYPES |= dict.fromkeys(("due_at", "started_at"), "datetime(6)")
+_STEP_FIELDS = ", ".join(f"{name} {kind} PATH '$.{name}'" for name, kind in _STEP_TYPES.items())
+_CAN_REPLACE_STEP = "actorjobs_steps.state = 'pending' AND actorjobs_steps.attempt <= d.attempt"
+# Each assignment sees the earlier ones, so `state`, on which the condition depends, comes last.
+_STEP_UPDATES = {"at": "coalesce(%s, UTC_TIMESTAMP(6))"} | {
+    name: f"d.{name}" for name in sorted(STEP_COLUMNS, key=lambda name: name == "state") if name != "name"
+}
+_STEP_ASSIGNMENTS = (
+    f"{name} = IF({_CAN_REPLACE_STEP}, {value}, actorjobs_steps.{name})" for name, value in _STEP_UPDATES.items()
+)
+
+SAVE_STEPS = f"""
+INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
+SELECT d.run_id, {", ".join(f"d.{name}" for name in STEP_COLUMNS)}, coalesce(%s, UTC_TIMESTAMP(6))
+FROM JSON_TABLE(%s, '$[*]' COLUMNS ({_STEP_FIELDS})) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY)
     ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
 ORDER BY d.run_id, d.name
-ON DUPLICATE KEY UPDATE result = IF(actorjobs_steps.attempt <= d.attempt, d.result, actorjobs_steps.result),
-  error = IF(actorjobs_steps.attempt <= d.attempt, d.error, actorjobs_steps.error),
-  due_at = IF(actorjobs_steps.attempt <= d.attempt, d.due_at, actorjobs_steps.due_at),
-  at = IF(actorjobs_steps.attempt <= d.attempt, coalesce(%s, UTC_TIMESTAMP(6)), actorjobs_steps.at),
-  attempt = greatest(actorjobs_steps.attempt, d.attempt)
+ON DUPLICATE KEY UPDATE {", ".join(_STEP_ASSIGNMENTS)}
 """
 
 SAVED_STEPS = """
-SELECT s.run_id, s.name FROM actorjobs_steps s JOIN actorjobs_runs r ON r.id = s.run_id AND r.attempt = s.attempt
-WHERE s.run_id IN ({ids}) AND r.claimed_by IN ({owners})
+SELECT run_id, name, attempt, seq FROM actorjobs_steps WHERE run_id IN ({ids}) AND name IN ({names})
 """
 
 SETTLE = f"""

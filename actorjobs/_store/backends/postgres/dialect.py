@@ -21,6 +21,7 @@ from sqlalchemy import (
     Connection,
     Double,
     Integer,
+    Table,
     TextClause,
     bindparam,
     cast,
@@ -38,18 +39,27 @@ from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     FRESH_SECONDS,
+    KEEPS_REASON_SQL,
     RESPONSIVE_SQL,
-    SENT,
     STARTED_DIGEST,
     SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
     WAITING_DIGEST,
     WAITING_SQL,
     runs,
+    steps,
 )
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.new_rows import COLUMNS, PER_RUN_COLUMNS, TIMESTAMP_COLUMNS, NewRun
-from actorjobs._store.sql.rows import CLAIMED_SQL, MessageRow, ProgressRow, StepRow, row_to_claim, settled_row
+from actorjobs._store.sql.rows import (
+    CLAIMED_SQL,
+    STEP_COLUMNS,
+    UPSERT_STEP_SQL,
+    ProgressRow,
+    Row,
+    row_to_claim,
+    settled_row,
+)
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
@@ -96,8 +106,10 @@ def direct_connection_query(driver_connection: Any, values: str) -> str:
     return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
 
 
-def _column_definition(column: str) -> str:
-    match runs.c[column].type:
+def _column_definition(column: str, table: Table = runs) -> str:
+    match table.c[column].type:
+        case UtcDateTime():
+            return f"{column} timestamptz"
         case Integer():
             return f"{column} int"
         case Double():
@@ -171,7 +183,7 @@ due AS MATERIALIZED (
       AND available_at <= {{now}}
       AND available_at >= CAST((CAST(:since AS text[]))[levels.priority + 1] AS timestamptz)
       AND (expires_at IS NULL OR expires_at > {{now}})
-      AND cancel_requested_at IS NULL AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
+      AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
     ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
   LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_owned FROM turn) THEN 0 ELSE :limit END)),
@@ -220,7 +232,7 @@ locked AS MATERIALIZED (
 settled AS (
   UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
     failures = l.failures, lost_attempts = l.lost_attempts, result = l.result, error_group = l.error_group,
-    reason = CASE WHEN l.is_canceled THEN u.reason ELSE l.reason END,
+    reason = CASE WHEN l.is_canceled OR {KEEPS_REASON_SQL.format(state="l.state")} THEN u.reason ELSE l.reason END,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
@@ -240,16 +252,14 @@ ended AS (
 SELECT id, attempt, owner, state FROM settled
 """
 
-_SAVE_STEPS = """
-INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
-SELECT d.run_id, d.name, d.attempt, d.result, d.error, d.due_at, {now}
+_SAVE_STEPS = f"""
+INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
+SELECT d.run_id, {", ".join(f"d.{name}" for name in STEP_COLUMNS)}, {{now}}
 FROM json_to_recordset(CAST(:rows AS json)) AS d
-  (run_id text, attempt int, owner text, name text, result text, error text, due_at timestamptz)
+  (run_id text, owner text, {", ".join(_column_definition(name, steps) for name in STEP_COLUMNS)})
   JOIN actorjobs_runs r ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
 ORDER BY d.run_id, d.name
-ON CONFLICT (run_id, name) DO UPDATE SET attempt = excluded.attempt, result = excluded.result, error = excluded.error,
-  due_at = excluded.due_at, at = excluded.at
-WHERE actorjobs_steps.attempt <= excluded.attempt
+{UPSERT_STEP_SQL}
 RETURNING run_id, name
 """
 
@@ -271,19 +281,12 @@ WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.
 RETURNING u.id, l.attempt, l.owner
 """
 
-_SAVE_MESSAGES = text(f"""
-INSERT INTO actorjobs_steps (run_id, name, attempt, result, key, at)
-SELECT run_id, name, {SENT}, result, key, at
-FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, name text, result text, key text, at timestamptz)
-ON CONFLICT (run_id, name) DO UPDATE
-  SET attempt = excluded.attempt, result = excluded.result, key = excluded.key, at = excluded.at
-""")
-
 # The kernel responds to keepalives even while Python is blocked, and a dead host loses
 # its lock within 15 seconds. The lock is not taken behind a proxy, because the proxy
 # would keep holding it while other clients use the session.
 _LOCK_NAME = """set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '5', false),
   set_config('tcp_keepalives_count', '2', false), pg_advisory_lock_shared(hashtextextended(:name, 0))"""
+_LOCK_SCHEMA = text("SELECT pg_advisory_xact_lock(hashtextextended('actorjobs migration', 0))")
 _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 
 
@@ -425,18 +428,13 @@ class PostgresDialect(Dialect):
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
 
-    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now = {"now": self.step_timestamp()} if self._clock.is_virtual else {}
-        saved = connection.execute(self._save_steps, {"rows": orjson.dumps(rows).decode()} | now)
+    def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
+        saved = connection.execute(self._save_steps, {"rows": orjson.dumps(rows).decode()} | self._time_parameters())
         return {(run_id, name) for run_id, name in saved}
 
     def save_progress_updates(self, connection: Connection, rows: Sequence[ProgressRow]) -> set[tuple[str, int, str]]:
         saved = connection.execute(self._save_progress, {"rows": orjson.dumps(rows).decode()} | self._time_parameters())
         return {(run_id, attempt, owner) for run_id, attempt, owner in saved}
-
-    def save_messages(self, connection: Connection, new: Sequence[MessageRow], awaited: Sequence[MessageRow]) -> None:
-        if new or awaited:
-            connection.execute(_SAVE_MESSAGES, {"rows": orjson.dumps([*new, *awaited]).decode()})
 
     def now(self, connection: Connection) -> datetime:
         if self._clock.is_virtual:
@@ -453,6 +451,12 @@ class PostgresDialect(Dialect):
 
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
         return func.json_extract_path_text(cast(column, postgresql.JSON), *path)
+
+    @contextmanager
+    def migrating(self, connection: Connection) -> Generator[None]:
+        """Take an advisory lock, which is held until the migration commits."""
+        connection.execute(_LOCK_SCHEMA)
+        yield
 
     @contextmanager
     def lock_timeout_scope(self, connection: Connection, seconds: float) -> Generator[None]:

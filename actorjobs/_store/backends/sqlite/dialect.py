@@ -18,6 +18,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
+    KEEPS_REASON_SQL,
     STARTED_DIGEST,
     SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
@@ -26,7 +27,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
-from actorjobs._store.sql.rows import CLAIMED_SQL, StepRow, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS, UPSERT_STEP_SQL, Row, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import SqlSyntax
 
@@ -41,7 +42,7 @@ _ARM = f"""
 SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = {{priority}} AND {WAITING_SQL}
    AND available_at <= :now AND available_at >= :since{{priority}}
-   AND (expires_at IS NULL OR expires_at > :now) AND cancel_requested_at IS NULL
+   AND (expires_at IS NULL OR expires_at > :now)
    AND lost_attempts {{lost_attempts}} 2 AND job IN (SELECT key FROM json_each(:jobs))
    AND (version = 1 OR version <= (SELECT value FROM json_each(:jobs) WHERE key = job))
  ORDER BY available_at LIMIT :limit)"""
@@ -94,7 +95,8 @@ FROM actorjobs_runs WHERE {_FENCE}
 
 _SETTLE = f"""
 UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = :lost_attempts, result = :result,
-  reason = :reason, error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '',
+  reason = CASE WHEN {KEEPS_REASON_SQL.format(state=":state")} THEN reason ELSE :reason END,
+  error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '',
   seq = seq + 1 - :is_finished,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
@@ -104,11 +106,9 @@ WHERE {_FENCE}
 """
 
 _SAVE_STEP = f"""
-INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
-SELECT id, :name, :attempt, :result, :error, :due_at, :now FROM actorjobs_runs WHERE {_FENCE}
-ON CONFLICT (run_id, name) DO UPDATE SET attempt = excluded.attempt, result = excluded.result, error = excluded.error,
-  due_at = excluded.due_at, at = excluded.at
-WHERE actorjobs_steps.attempt <= excluded.attempt
+INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
+SELECT id, {", ".join(f":{name}" for name in STEP_COLUMNS)}, :now FROM actorjobs_runs WHERE {_FENCE}
+{UPSERT_STEP_SQL}
 """
 
 _TO_CANCEL = f"""
@@ -219,13 +219,13 @@ class SqliteDialect(Dialect):
         cursor.executemany(_SETTLE, held)
         return [row["state"] and RunState(row["state"]) for row in rows]
 
-    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now = to_micros(self.step_timestamp())
+    def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
+        now = to_micros(self._clock.now())
         cursor = _driver_cursor(connection)
         saved: set[tuple[str, str]] = set()
         for row in rows:
-            due_at = None if row["due_at"] is None else to_micros(row["due_at"])
-            if _changes_row(cursor, _SAVE_STEP, {**row, "due_at": due_at, "now": now}):
+            times = {name: row[name] and to_micros(row[name]) for name in ("due_at", "started_at")}
+            if _changes_row(cursor, _SAVE_STEP, {**row, **times, "now": now}):
                 saved.add((row["run_id"], row["name"]))
         return saved
 

@@ -3,6 +3,8 @@
 # Alembic logs the docstring above. The table definitions come from `tables.py` until
 # the first release. They must then be copied here, because a released migration never
 # changes.
+from alembic.operations import Operations
+
 from actorjobs._store.schema.ddl import add_identity, create_index, create_table, tune_tables
 from actorjobs._store.schema.tables import metadata
 
@@ -12,11 +14,11 @@ branch_labels = None
 depends_on = None
 
 
-def upgrade() -> None:
+def upgrade(op: Operations) -> None:
     """Create the tables and their indexes."""
     for table in metadata.sorted_tables:
-        create_table(table)
+        create_table(op, table)
         for index in sorted(table.indexes, key=lambda index: str(index.name)):
-            create_index(index)
-    add_identity()
-    tune_tables()
+            create_index(op, index)
+    add_identity(op)
+    tune_tables(op)

@@ -5,8 +5,8 @@ The hooks are shared by all runtimes in a process.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -19,7 +19,10 @@ of an application's actor, and each call to an async observer.
 """
 
 around_threads: list[Callable[[], AbstractContextManager[object]]] = []
-"""Factories for context managers that wrap each `def` handler in its thread."""
+"""Factories for context managers that wrap each `def` handler or step in its thread."""
+
+transaction_checks: list[Callable[[], bool]] = []
+"""Functions that return `True` if the calling thread has a transaction open."""
 
 first_imports: list[str] = []
 """The modules that a child process imports before it imports any handler."""
@@ -31,3 +34,12 @@ async def call_with_hooks(work: Callable[[], Awaitable[T]]) -> T:
         for hook in around_calls:
             await stack.enter_async_context(hook())
         return await work()
+
+
+@contextmanager
+def thread_hooks() -> Generator[None]:
+    """Enter the context managers from `around_threads`."""
+    with ExitStack() as stack:
+        for hook in around_threads:
+            stack.enter_context(hook())
+        yield

@@ -1,0 +1,162 @@
+"""Validate, authorize, and send messages to durable runs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+from actorjobs._admin.audit import Audit
+from actorjobs._codec import clip, decode
+from actorjobs._engine.services import Services
+from actorjobs._jobs import Definition, running_context
+from actorjobs._jobs.dispatch.routing import effect_scope, require_step
+from actorjobs._jobs.durable.values import hidden_fields_of, message_codec
+from actorjobs._jobs.options.spec import check_text
+from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
+from actorjobs._model.principal import current_principal
+from actorjobs._model.run import Run, new_id
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._support.clock import seconds
+from actorjobs._tasks import portal_loop, run_on_loop
+from actorjobs.errors import InvalidOption, RunNotFound
+
+DEFAULT_EXPIRY = timedelta(days=7)
+MAX_SENDER_LENGTH = 128
+
+
+class Outgoing(NamedTuple):
+    """The arguments of `Runs.send`."""
+
+    run: str | RunKey
+    name: str
+    value: Any
+    key: str | None
+    expires_in: float | timedelta
+
+
+class MessageSender:
+    """The implementation of `Runs.send` and `Runs.send_sync`."""
+
+    def __init__(
+        self,
+        services: Services,
+        audit: Audit,
+        *,
+        send: Callable[[Message], Awaitable[Delivery]],
+        get_run: Callable[[str], Awaitable[Run]],
+    ) -> None:
+        self._inbox = services.store.inbox
+        self._guard = services.guard
+        self._jobs = services.registry.jobs
+        self._events = services.events
+        self._audit = audit
+        self._send = send
+        self._get_run = get_run
+        self._loop = portal_loop()
+
+    async def send(self, outgoing: Outgoing, tx: Transaction | None) -> None:
+        require_step("Sending a message")
+        try:
+            message = await self._build(outgoing)
+        except RunNotFound:
+            if tx is None:
+                raise
+            message = await self._build(outgoing, await self._inbox.get_run_in(str(outgoing.run), tx))
+        delivery = await (self._send(message) if tx is None else self._inbox.send_in(message, tx))
+        if delivery.due is not None and tx is None:
+            self._events.due([delivery.due])
+        elif delivery.due is not None:
+            self._events.due_in(tx, [delivery.due])
+        await self._audit.record_message(_describe(message, delivery), message.name, tx)
+
+    def send_sync(self, outgoing: Outgoing, tx: Transaction | None) -> None:
+        require_step("Sending a message")
+        if tx is None:
+            run_on_loop(self._loop, partial(self.send, outgoing, None))
+            return
+        try:
+            message = run_on_loop(self._loop, partial(self._build, outgoing))
+        except RunNotFound:
+            run = self._inbox.get_run_sync(str(outgoing.run), tx)
+            message = run_on_loop(self._loop, partial(self._build, outgoing, run))
+        delivery = self._inbox.send_sync(message, tx)
+        if delivery.due is not None:
+            self._events.due_in(tx, [delivery.due])
+        self._audit.record_message_sync(_describe(message, delivery), message.name, tx)
+
+    async def _build(self, outgoing: Outgoing, run: Run | None = None) -> Message:
+        """Validate, authorize, and encode a message.
+
+        Pass `run` if the caller has dispatched the run but not yet committed it.
+
+        Returns:
+            The message, ready to be stored.
+
+        Raises:
+            InvalidOption: The job is not durable, or does not declare the message.
+        """
+        name = check_text(outgoing.name, "the message name", MAX_MESSAGE_NAME_LENGTH)
+        key = None if outgoing.key is None else check_text(outgoing.key, "key", 255)
+        expires_in = seconds(outgoing.expires_in, "expires_in", positive=True)
+        recipient = outgoing.run if isinstance(outgoing.run, RunKey) else str(outgoing.run)
+        definition = await self._authorize(recipient, run)
+        if definition is not None and not definition.is_durable:
+            raise InvalidOption(
+                f"Job {definition.name} cannot receive messages. Annotate its context as ctx: aj.DurableContext."
+            )
+        declared = {} if definition is None else definition.messages
+        if definition is not None and declared and name not in declared:
+            raise InvalidOption(
+                f"Job {definition.name} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."
+            )
+        codec = declared.get(name) or message_codec(outgoing.value.__class__)
+        text = codec.encode(codec.conform(outgoing.value) if declared else outgoing.value)[1]
+        if key is None and (scope := effect_scope.get()) is not None:
+            key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
+        return Message(
+            id=new_id(),
+            recipient=recipient,
+            aliases=_names(definition),
+            name=name,
+            value=text,
+            hidden_fields=hidden_fields_of(codec),
+            key=key,
+            sender=_sender(),
+            expires_in=expires_in,
+        )
+
+    async def _authorize(self, recipient: str | RunKey, run: Run | None) -> Definition | None:
+        """Return the recipient's job if it is known, after applying the policy."""
+        guard = self._guard
+        if isinstance(recipient, RunKey):
+            definition = self._jobs.get(recipient.job)
+            run_id = await self._inbox.find_by_key(recipient, _names(definition)) if guard.is_enabled else None
+            if run_id is None:
+                await guard.schedule("send", recipient)
+                return definition
+            recipient = run_id
+        run = run or await self._get_run(recipient)
+        await guard.run("read", run)
+        await guard.run("send", run)
+        return self._jobs.get(run.job)
+
+
+def _names(definition: Definition | None) -> tuple[str, ...]:
+    return () if definition is None else (definition.name, *definition.aliases)
+
+
+def _sender() -> str | None:
+    if (principal := current_principal()) is not None:
+        return clip(principal.name, MAX_SENDER_LENGTH)
+    handler = running_context()
+    return None if handler is None else f"run {handler.run_id}"
+
+
+def _describe(message: Message, delivery: Delivery) -> str:
+    """Describe the recipient for the audit log, which must not contain the run's key."""
+    if delivery.run_id is None and isinstance(message.recipient, RunKey):
+        return f"a future run of {message.recipient.job}"
+    return f"run {delivery.run_id}"

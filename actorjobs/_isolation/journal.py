@@ -1,0 +1,213 @@
+"""The journal of a handler in a child process, which the worker stores."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import datetime, timedelta
+from functools import cache
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from pydantic import TypeAdapter
+
+from actorjobs._isolation.messages import MAX_MESSAGE_BYTES, Message
+from actorjobs._isolation.protocol import decode_result_message, encode_result_message
+from actorjobs._jobs.context import Signal
+from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.journal import Journal
+from actorjobs._model.journal import Entry, Snapshot, Wait, WaitResult
+from actorjobs._model.run import CancelReason
+from actorjobs._model.transaction import Transaction
+from actorjobs._support.clock import Timer
+from actorjobs._tasks import start_task
+from actorjobs.errors import ActorJobsError, InvalidOption
+
+T = TypeVar("T")
+
+PAGE_LENGTH = MAX_MESSAGE_BYTES // 8
+"""The characters of entries per response. JSON escapes can take six bytes for each."""
+
+
+class Requests(Protocol):
+    """A channel for sending one attempt's requests to the worker."""
+
+    def send(self, method: str, **params: Any) -> Future[Any]: ...
+
+    async def request(self, method: str, **params: Any) -> Any: ...
+
+
+class _Watch(NamedTuple):
+    """A timer that runs in the worker."""
+
+    cancel: Callable[[], Any]
+
+
+class PipeJournal:
+    """The `JournalBackend` in a child process, which delegates to a `JournalServer`."""
+
+    is_isolated = True
+    random = staticmethod(random.random)
+
+    journal: Journal
+    task: asyncio.Task[Any]
+    """The handler's task. Both attributes are set before the handler starts."""
+
+    def __init__(self, requests: Requests, claimed_at: datetime) -> None:
+        self._requests = requests
+        self._claimed_at = claimed_at
+        self._started_at = time.monotonic()
+        self._watch_ids = itertools.count()
+        self._listener: asyncio.Task[None] | None = None
+
+    async def _request(self, action: str, **params: Any) -> Any:
+        return await self._requests.request("journal", action=action, **params)
+
+    def start(self) -> None:
+        self._listener = start_task(self._listen())
+
+    def close(self) -> None:
+        if self._listener is not None:
+            self._listener.cancel()
+
+    async def _listen(self) -> None:
+        with suppress(ActorJobsError):  # The attempt has finished.
+            await self._request("start")
+            while True:
+                self.journal.notify(Signal(await self._request("next_signal")))
+
+    async def load(self) -> Snapshot:
+        entries: list[Entry] = []
+        while True:
+            response = await self._request("load", offset=len(entries))
+            page = _decode(Snapshot, response["page"])
+            entries += page.entries
+            if response["is_last"]:
+                return page._replace(entries=entries)
+
+    async def save(self, entry: Entry) -> bool:
+        return bool(await self._request("save", entry=_encode(entry)))
+
+    async def save_in(self, entry: Entry, tx: Transaction) -> bool:
+        raise InvalidOption("record_step_in() is not supported in a child process. Remove isolation= from the job.")
+
+    async def wait(self, wait: Wait) -> WaitResult | None:
+        result = await self._request("wait", wait=_encode(wait))
+        return None if result is None else _decode(WaitResult, result)
+
+    async def reject(self, entry: Entry, reason: str) -> bool:
+        return bool(await self._request("reject", entry=_encode(entry), reason=reason))
+
+    async def poll(self) -> Sequence[str]:
+        return list(await self._request("poll"))
+
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+        # The worker keeps the timer, because the step may block this process's event loop.
+        entry, result = expire()
+        watch_id = next(self._watch_ids)
+        expiry = {"entry": _encode(entry), "result": encode_result_message(result)}
+        self._requests.send("journal", action="watch", id=watch_id, seconds=seconds, **expiry)
+        return _Watch(lambda: self._requests.send("journal", action="unwatch", id=watch_id))
+
+    def replace_actor(self) -> None:
+        """Do nothing, because a handler in a child process has no actor."""
+
+    def interrupt(self, reason: CancelReason) -> None:
+        self.journal.ctx.cancel_reason = reason
+        if self.journal.is_async:
+            self.task.cancel()
+
+    def skip(self, seconds: float | None) -> bool:
+        return False
+
+    def now(self) -> datetime:
+        return self._claimed_at + timedelta(seconds=time.monotonic() - self._started_at)
+
+    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
+        return asyncio.get_running_loop().call_later(seconds, callback)
+
+    def span(self, name: str) -> AbstractContextManager[object]:
+        return nullcontext()  # Only the worker records step spans.
+
+
+class JournalServer:
+    """The worker's handler for the requests of a `PipeJournal`."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._backend = journal.backend
+        self._snapshot = Snapshot([], {})
+        self._watches: dict[int, Timer] = {}
+        self._signals = asyncio.Queue[Signal]()
+        self._journal = journal
+
+    async def handle(self, request: Message) -> Any:
+        """Perform a request, and return its result as a JSON value.
+
+        Raises:
+            KeyError: The action is unknown.
+        """
+        backend = self._backend
+        match request["action"]:
+            case "start":
+                for signal in self._journal.signals:
+                    self._signals.put_nowait(signal)
+                self._journal.on_signal = self._signals.put_nowait
+                return backend.start()
+            case "next_signal":
+                return (await self._signals.get()).value
+            case "load":
+                return await self._load(request["offset"])
+            case "save":
+                return await backend.save(_decode(Entry, request["entry"]))
+            case "wait":
+                result = await backend.wait(_decode(Wait, request["wait"]))
+                return None if result is None else _encode(result)
+            case "reject":
+                return await backend.reject(_decode(Entry, request["entry"]), request["reason"])
+            case "poll":
+                return await backend.poll()
+            case "watch":
+                expiry = Expiry(_decode(Entry, request["entry"]), decode_result_message(request["result"]))
+                self._watches[request["id"]] = backend.watch(request["seconds"], lambda: _postpone(expiry, request))
+                return None
+            case "unwatch":
+                return self._watches.pop(request["id"]).cancel()
+            case _:
+                raise KeyError(request["action"])
+
+    async def _load(self, offset: int) -> Message:
+        if offset == 0:
+            self._snapshot = await self._backend.load()
+        page: list[Entry] = []
+        length = 0
+        for entry in self._snapshot.entries[offset:]:
+            page.append(entry)
+            length += sum(len(field) for field in entry if isinstance(field, str)) + 100
+            if length > PAGE_LENGTH:
+                break
+        is_last = offset + len(page) == len(self._snapshot.entries)
+        return {"page": _encode(self._snapshot._replace(entries=page)), "is_last": is_last}
+
+
+def _postpone(expiry: Expiry, request: Message) -> Expiry:
+    """Start the backoff at the timeout. The child computed it when the try started."""
+    due_at = expiry.entry.due_at and expiry.entry.due_at + timedelta(seconds=request["seconds"])
+    return expiry._replace(entry=expiry.entry._replace(due_at=due_at))
+
+
+def _encode(value: Any) -> Any:
+    return _adapter(value.__class__).dump_python(value, mode="json")
+
+
+def _decode(kind: type[T], value: Any) -> T:
+    decoded: T = _adapter(kind).validate_python(value)  # type: ignore[arg-type]
+    return decoded
+
+
+@cache
+def _adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)

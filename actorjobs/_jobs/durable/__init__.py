@@ -1,0 +1,1 @@
+"""The handler's side of durable execution. docs/jobs/durable-steps.md has the rules."""

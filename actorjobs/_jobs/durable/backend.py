@@ -1,0 +1,91 @@
+"""The interface between a journal and the code that stores it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from datetime import datetime
+from typing import NamedTuple, Protocol
+
+from actorjobs._model.journal import Entry, Snapshot, Wait, WaitResult
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import CancelReason
+from actorjobs._model.transaction import Transaction
+from actorjobs._support.clock import Timer
+
+
+class Expiry(NamedTuple):
+    """The entry to record and the result of the attempt if a try cannot be stopped."""
+
+    entry: Entry
+    result: AttemptResult
+
+
+class JournalBackend(Protocol):
+    """The storage, clock, and attempt behind a journal.
+
+    There are backends for the store, for a child process, and for memory. A write
+    returns `False` or `None` if the attempt no longer owns the run.
+    """
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether the handler runs in a child process."""
+        ...
+
+    def start(self) -> None:
+        """Handle the start of the handler."""
+        ...
+
+    async def load(self) -> Snapshot: ...
+
+    async def save(self, entry: Entry) -> bool: ...
+
+    async def save_in(self, entry: Entry, tx: Transaction) -> bool: ...
+
+    async def wait(self, wait: Wait) -> WaitResult | None:
+        """Complete a wait if possible, and otherwise record it as pending."""
+        ...
+
+    async def reject(self, entry: Entry, reason: str) -> bool:
+        """Set aside the message that a wait received, and reset the wait to `entry`."""
+        ...
+
+    async def poll(self) -> Sequence[str]:
+        """Return the names of the pending waits for which something has arrived."""
+        ...
+
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+        """End the attempt after `seconds`, unless the timer is canceled first.
+
+        `expire` can be called in advance, so it must have no side effects.
+        """
+        ...
+
+    def replace_actor(self) -> None:
+        """Replace the attempt's actor afterward, because a step was canceled."""
+        ...
+
+    def interrupt(self, reason: CancelReason) -> None:
+        """Cancel the handler."""
+        ...
+
+    def skip(self, seconds: float | None) -> bool:
+        """Move time forward instead of suspending the run, if this is a test double.
+
+        Raises:
+            ContextMissing: The test double would have to wait forever.
+        """
+        ...
+
+    def now(self) -> datetime:
+        """Return the current time according to the store's clock. Thread-safe."""
+        ...
+
+    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer: ...
+
+    def random(self) -> float: ...
+
+    def span(self, name: str) -> AbstractContextManager[object]:
+        """Return a context manager that traces a try of a step."""
+        ...

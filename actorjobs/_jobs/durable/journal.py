@@ -1,0 +1,540 @@
+"""The journal of one attempt: its entries, their names, and the attempt's result."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+from actorjobs import _codec as codec
+from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
+from actorjobs._codec.redaction import Redactor
+from actorjobs._jobs.context import JobContext, Signal
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.routing import effect_scope
+from actorjobs._jobs.durable.backend import JournalBackend
+from actorjobs._jobs.durable.branches import TIMEOUT_ADVICE, Blocker, Branch, Scheduler
+from actorjobs._jobs.durable.gate import Gate
+from actorjobs._jobs.durable.transactions import has_open_transaction, track_connections
+from actorjobs._jobs.durable.values import decode_failure, describe_failure, encode_failure
+from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._model.journal import Entry, StepKind, StepState, are_concurrent
+from actorjobs._model.lifecycle import AttemptResult, Suspension
+from actorjobs._model.retry import Retry, sole_error
+from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
+from actorjobs._support.clock import MAX_DURATION
+from actorjobs.errors import (
+    AttemptCanceled,
+    Cancel,
+    ContinueAsNew,
+    EncryptionKeyMissing,
+    FlowControl,
+    IgnoredCancellation,
+    LeaseLost,
+    NotDurable,
+    PayloadInvalid,
+    RunCanceled,
+    RunFailed,
+    Snooze,
+    StepFailed,
+)
+
+T = TypeVar("T")
+
+WARNING_ENTRIES = 10_000
+MAX_ENTRIES = 50_000
+
+PENDING = StepState.PENDING.value
+DONE = StepState.DONE.value
+FAILED = StepState.FAILED.value
+CANCELED = StepState.CANCELED.value
+_STEP_KINDS = (StepKind.STEP, StepKind.DISPATCH)
+
+OPEN_TRANSACTION_ADVICE = (
+    "A rollback would undo work that is recorded as done. "
+    "Begin and commit the transaction, and release its connection, inside one step."
+)
+
+
+class JournalOptions(NamedTuple):
+    """The settings of a run that its journal needs.
+
+    Attributes:
+        definition: The job, or `None` for a test context that no job has been called
+            with.
+        retry: The default retry policy of steps.
+        timeout: The default time limit per try, in seconds.
+        inserted_at: The time of the dispatch, from which the job's deadline is measured.
+        is_new: Whether the journal is known to be empty, which saves a query.
+        payload: The payload as JSON text, for redaction.
+        constructor_args: The constructor arguments as JSON text.
+    """
+
+    definition: Definition | None
+    retry: Retry
+    timeout: float | None = None
+    inserted_at: datetime | None = None
+    is_new: bool = True
+    payload: str | None = None
+    constructor_args: str | None = None
+
+
+class Journal:
+    """The `Supervisor` of a durable handler, and the state that its operations share."""
+
+    def __init__(self, ctx: JobContext[Any], backend: JournalBackend, options: JournalOptions) -> None:
+        self.ctx = ctx
+        self.backend = backend
+        self.options = options
+        self.gate: Gate = Gate(ctx, backend, lambda: self.scheduler.wake_all())
+        self.scheduler = Scheduler(backend, self.gate, self._suspend)
+        self.entries: dict[str, Entry] = {}
+        self.unchanged: dict[str, list[str]] = {}
+        """See `Snapshot.unchanged`."""
+        self.changed_at: datetime | None = None
+        """See `Supervisor`."""
+        self.threads = 0
+        """The number of `def` steps that an `async def` handler is waiting for."""
+        self.outcomes: set[str] = set()
+        """`DONE` if a try has succeeded in this attempt, and `FAILED` if one has failed."""
+        self.on_signal: Callable[[Signal], None] | None = None
+        """A callback that forwards signals to the handler's child process."""
+        self._root = Branch(self.gate)
+        self._seq = 0
+        self._steps: set[str] = set()
+        self._repeats: dict[str, tuple[int, Branch]] = {}
+        """The number of uses of each sleep or wait name, and the branch of the last use."""
+        self._is_cancel_requested = False
+        self._is_overdue = False
+        self._was_interrupted = False
+        self._handled: dict[int, BaseException] = {}
+        """The exceptions that the handler was handling when it ran an operation."""
+        self._failure: BaseException | None = None
+        """The error of the try that has ended the attempt, for middleware to see."""
+
+    # Running the handler
+
+    async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Load the journal and call the handler. See `Supervisor`."""
+        self.gate.loop = asyncio.get_running_loop()
+        self.backend.start()
+        if not self.options.is_new:
+            await self.load()
+        deadline = self._deadline
+        timer = None
+        if deadline is not None:
+            remaining = self.scheduler.seconds_until(deadline)
+            self._is_overdue = not remaining
+            timer = self.backend.call_later(remaining, self._on_deadline)
+        try:
+            with self._supervise():
+                call = self.scheduler.awaitables[self._root] = handler()
+                result = await call
+        finally:
+            if timer is not None:
+                timer.cancel()
+        self._warn_about_unused_steps()
+        return result
+
+    def _warn_about_unused_steps(self) -> None:
+        """Log the only sign of a renamed step, or of names that differ between attempts."""
+        unused = sorted(name for name in self.entries.keys() - self._steps if self.entries[name].kind in _STEP_KINDS)
+        if unused:
+            self.ctx.log.warning(
+                "Run %s has recorded steps that its handler no longer uses: %s. A renamed step runs again.",
+                self.ctx.run_id,
+                ", ".join(unused[:10]),
+            )
+
+    @contextmanager
+    def direct_call(self, definition: Definition) -> Generator[None]:
+        """Enforce the rules while a test calls the job's handler. Calls can be repeated."""
+        options = self.options
+        self.options = options._replace(definition=definition, retry=definition.retry, timeout=definition.timeout)
+        try:
+            with self._supervise():
+                yield
+        finally:
+            self.options = options
+            self.gate.is_finished = False
+
+    @contextmanager
+    def _supervise(self) -> Generator[None]:
+        gate = self.gate
+        track_connections()
+        self._steps.clear()
+        self._repeats.clear()
+        gate.is_finished = False
+        self._root = Branch(
+            gate,
+            owner=asyncio.current_task() if self.is_async else None,
+            is_resuming=self._was_interrupted and bool(self.entries),
+        )
+        token = effect_scope.set(self._root)
+        try:
+            yield
+        except BaseException as error:
+            self._on_error(error)
+            if gate.fault is None and self._failure is None:
+                raise
+        finally:
+            effect_scope.reset(token)
+            gate.is_finished = True
+            self.scheduler.close()
+        if gate.fault is not None or self._failure is not None:
+            raise gate.fault or self._failure  # type: ignore[misc]  # pyright: ignore[reportGeneralTypeIssues]
+        if gate.has_interrupted:
+            gate.stop()
+
+    def _on_error(self, error: BaseException) -> None:
+        if isinstance(sole_error(error), Snooze):
+            refusal = NotDurable(
+                "Snooze outside of a step would resume the handler with the same recorded results forever. "
+                'Raise it inside the step that polls, or use ctx.sleep("name", delay).'
+            )
+            self.gate.fail(refusal.with_traceback(error.__traceback__))
+
+    def conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
+        """Return the result of the attempt. See `Supervisor`."""
+        try:
+            conclusion = self._conclude(result)
+            if isinstance(conclusion, AttemptResult):
+                if isinstance(result, BaseException):
+                    codec.clear_frames(result)
+                if conclusion.error is not None and conclusion is not result:
+                    return replace(conclusion, error=self.redact(conclusion.error))
+            return conclusion
+        finally:
+            self.gate.is_finished = True
+            self.on_signal = None
+            self._handled.clear()
+            self._failure = None
+
+    def _conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
+        gate = self.gate
+        if isinstance(gate.fault, NotDurable):
+            return _dead_letter(codec.truncate_error(gate.fault))
+        if gate.result is not None:
+            return gate.result
+        if isinstance(gate.fault, EncryptionKeyMissing):  # During a deploy, other workers may have the key.
+            self.ctx.log.error("Postponing run %s: %s", self.ctx.run_id, gate.fault)
+            error = codec.truncate_error(gate.fault)
+            return AttemptResult(outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY, error=error)
+        if gate.fault is not None:
+            return gate.fault
+        if gate.has_interrupted:
+            return result if isinstance(result, IgnoredCancellation) else asyncio.CancelledError()
+        return result if isinstance(result, AttemptResult) else self._conclude_error(result)
+
+    def _conclude_error(self, raised: BaseException) -> AttemptResult | BaseException:
+        match error := sole_error(raised):
+            case StepFailed() if error.step in self.entries and self.entries[error.step].state == FAILED:
+                info, is_exhausted = describe_failure(self.entries[error.step])
+                return replace(_dead_letter(info), is_exhausted=is_exhausted)
+            case RunCanceled():
+                return Cancel(error.reason).with_traceback(error.__traceback__)
+            case ContinueAsNew():
+                return self._continue_as_new(error)
+            case StepFailed() | RunFailed():
+                return _dead_letter(codec.truncate_error(raised))
+            case _ if self._is_compensated(raised) and not isinstance(error, FlowControl):
+                # The handler has compensated for this error. If a retry did not raise it
+                # again, the run would continue as if the compensation had not happened.
+                return _dead_letter(codec.truncate_error(raised))
+            case _:
+                return raised
+
+    def _is_compensated(self, error: BaseException | None) -> bool:
+        """Return `True` if an operation has reacted to this error, or to one that it wraps."""
+        seen: set[int] = set()
+        while error is not None and id(error) not in seen:
+            # Every attempt sees the same recorded outcomes, so it is safe to react to them.
+            if id(error) in self._handled and not isinstance(error, StepFailed | RunFailed | RunCanceled):
+                return True
+            seen.add(id(error))
+            error = error.__cause__ or error.__context__
+        return False
+
+    def _continue_as_new(self, request: ContinueAsNew) -> AttemptResult:
+        definition = self.options.definition
+        assert definition is not None
+        try:
+            payload = codec.encode(next_payload(definition, request))
+        except PayloadInvalid as error:
+            return _dead_letter(codec.truncate_error(error.with_traceback(request.__traceback__)))
+        suspension = replace(self.suspension(), payload=payload, version=definition.version)
+        return AttemptResult(outcome=Outcome.SUSPENDED, suspension=suspension)
+
+    def _suspend(self, blockers: list[Blocker]) -> None:
+        times = [blocker.due_at for blocker in blockers] + [None if self._is_overdue else self._deadline]
+        delay = min([MAX_DURATION, *(self.scheduler.seconds_until(time) for time in times if time is not None)])
+        failure = next((blocker.failure for blocker in blockers if blocker.failure is not None), None)
+        if failure is not None:
+            self._failure, result = failure
+        elif any(blocker.is_drained for blocker in blockers):
+            result = AttemptResult(outcome=Outcome.INTERRUPTED)
+        else:
+            result = AttemptResult(outcome=Outcome.SUSPENDED)
+        awaits = tuple(blocker.name for blocker in blockers if blocker.is_wait)
+        self.gate.end(replace(result, delay=delay, suspension=self.suspension(awaits)))
+
+    def suspension(self, awaits: tuple[str, ...] = ()) -> Suspension:
+        return Suspension(awaits=awaits, knows_cancel=self._is_cancel_requested, has_progressed=self.outcomes == {DONE})
+
+    def notify(self, signal: Signal) -> None:
+        """Handle a signal from the worker. See `Supervisor`."""
+        if self.on_signal is not None:
+            self.on_signal(signal)
+        if signal is Signal.MESSAGE:
+            self.scheduler.poll()
+        elif signal is not Signal.CANCEL or not self._is_cancel_requested:  # Every poll repeats a cancellation.
+            self._is_cancel_requested |= signal is Signal.CANCEL
+            self.scheduler.is_draining |= signal is Signal.DRAIN
+            self.scheduler.wake_all()
+
+    @property
+    def signals(self) -> list[Signal]:
+        """The signals received so far that stay in effect."""
+        received = {Signal.CANCEL: self._is_cancel_requested, Signal.DRAIN: self.scheduler.is_draining}
+        return [signal for signal, is_received in received.items() if is_received]
+
+    @property
+    def is_async(self) -> bool:
+        return self.options.definition is None or self.options.definition.is_async
+
+    @property
+    def has_busy_threads(self) -> bool:
+        definition = self.options.definition
+        if definition is not None and definition.isolation is not None:
+            return True
+        return self.threads > 0 if self.is_async else self.scheduler.runnable > 0
+
+    def redact(self, error: ErrorInfo) -> ErrorInfo:
+        """Redact the secrets of the payload, step results, and messages from an error."""
+        options = self.options
+        texts = defaultdict[frozenset[str], list[str | None]](list)
+        if options.definition is not None:
+            texts[options.definition.hidden_fields] += (options.payload, options.constructor_args)
+        for entry in self.entries.values():
+            texts[frozenset(_parse([entry.hidden_fields])[0] if entry.hidden_fields else ())].append(entry.result)
+            texts[frozenset()].append(entry.checkpoint)
+        for names, group in texts.items():
+            error = Redactor(names, *_parse(group)).recorded_error(error)
+        return error
+
+    # Names and branches
+
+    def claim_step(self, name: str) -> None:
+        """Reserve a step name. If it is taken, the next operation raises `NotDurable`."""
+        if name in self._steps and isinstance(effect_scope.get(), Branch | None):
+            self.gate.fail(
+                NotDurable(
+                    f"The step name {name!r} is used twice in this run, so the second step would get the result of the "
+                    f'first. Include the item in the name, as in f"{name} {{item.id}}", or use '
+                    "`with ctx.scope(item.id):`."
+                )
+            )
+        self._steps.add(name)
+
+    def claim_repeatable(self, name: str, branch: Branch) -> str:
+        """Return the entry name for the next use of a sleep or wait name."""
+        count, previous = self._repeats.get(name, (0, branch))
+        if previous is not branch and are_concurrent(previous.path, branch.path):
+            self.gate.refuse(
+                f"The name of {name} is used twice in concurrent branches, which could swap their outcomes. "
+                'Include the item in the name, as in f"pause {item.id}", or start each branch with '
+                "`with ctx.scope(item.id):`."
+            )
+        self._repeats[name] = (count + 1, branch)
+        return f"{name}#{count + 1}" if count else name
+
+    def enter(self, name: str, *, in_thread: bool = False) -> Branch:
+        """Check that the caller may run an operation, and return its branch."""
+        gate = self.gate
+        branch = effect_scope.get()
+        if branch is None and self.options.definition is None:  # A test is using the context without a handler.
+            gate.check()
+            return self._root
+        if not isinstance(branch, Branch) or branch.gate is not gate:
+            self._refuse_caller(name, is_in_step=branch is not None)
+        gate.check()
+        caller = threading.current_thread() if in_thread else asyncio.current_task()
+        if branch.owner is None and in_thread:
+            branch.owner = caller
+        if branch.owner is not caller or branch.children:
+            self._refuse_caller(name, is_in_step=False)
+        if (in_thread or branch.connections) and has_open_transaction(branch.connections, in_thread=in_thread):
+            gate.refuse(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
+        if (handled := sys.exception()) is not None:
+            self._handled[id(handled)] = handled
+        branch.is_handling_error = handled is not None or bool(branch.parent and branch.parent.is_handling_error)
+        return branch
+
+    def _refuse_caller(self, name: str, *, is_in_step: bool) -> NoReturn:
+        if is_in_step:
+            self.gate.refuse(
+                f"{name!r} was called inside a step, but steps cannot be nested. Call the enclosing function directly "
+                "from the handler instead of passing it to ctx.step(), or call the inner function without ctx."
+            )
+        advice = (
+            "Use `await ctx.gather(...)` instead of asyncio.gather, create_task, or TaskGroup, and "
+            "ctx.options(timeout=...) instead of asyncio.wait_for. For a library that starts tasks, use ctx.branches()."
+            if self.is_async
+            else "Call the *_sync methods from the handler's thread. For concurrent steps, make the handler async and "
+            "use `await ctx.gather(...)`."
+        )
+        self.gate.refuse(
+            f"{name!r} was called in a task of your own, or in a thread, which cannot be resumed. {advice}"
+        )
+
+    @contextmanager
+    def operation(self, name: str) -> Generator[None]:
+        """Run the part of an operation that can block. Only the runtime may cancel it."""
+        try:
+            yield
+        except (asyncio.CancelledError, AttemptCanceled):
+            self.gate.refuse(f"The handler has canceled {name!r}, which cannot be recorded. {TIMEOUT_ADVICE}")
+
+    # Entries
+
+    def find(self, name: str, kind: str, branch: Branch) -> Entry | None:
+        """Return the entry with this name if it is final.
+
+        Raises:
+            RunCanceled: The recorded outcome is a cancellation.
+        """
+        entry = self.entries.get(name)
+        if entry is None:
+            return None
+        if entry.kind != kind:
+            self.gate.refuse(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
+        if entry.state == PENDING:
+            branch.is_resuming = False
+            return None
+        if entry.state == CANCELED:
+            branch.has_seen_cancel |= not decode_failure(entry).matches(Cancel)
+            raise RunCanceled(codec.decode_error(entry.error or "").message)
+        return entry
+
+    def draft(self, name: str, kind: str, branch: Branch) -> Entry:
+        """Return the pending entry with this name, or a new one that is not recorded."""
+        entry = self.entries.get(name)
+        if entry is not None:
+            return entry._replace(branch=branch.path, started_at=entry.started_at or self.backend.now())
+        if len(self.entries) >= MAX_ENTRIES:
+            self.gate.refuse(
+                f"The journal has reached its limit of {MAX_ENTRIES:,} entries. Raise aj.ContinueAsNew(...) to start "
+                "a new journal, or process many items in one step and call ctx.checkpoint() inside it."
+            )
+        return Entry(name, kind, branch=branch.path, started_at=self.backend.now())
+
+    def next_seq(self) -> int:
+        self._seq += 1
+        return self._seq
+
+    async def call(self, request: Awaitable[T | None]) -> T:
+        """Await the backend. If the call fails, end the attempt without telling the handler."""
+        try:
+            response = await request
+        except Exception as error:
+            self.gate.abort(error)
+        if not response:
+            self.lose()
+            await asyncio.sleep(0)  # If this task has been canceled, let that unwind it.
+            self.gate.stop()
+        return response
+
+    def lose(self) -> None:
+        """End the attempt, because another attempt has written to the journal."""
+        error = codec.truncate_error(LeaseLost("Another attempt has taken over the run."))
+        self.gate.end(AttemptResult(outcome=Outcome.INTERRUPTED, error=error), CancelReason.LOST)
+
+    async def load(self) -> None:
+        snapshot = await self.call(self.backend.load())
+        try:
+            check_decrypted(
+                *(text for entry in snapshot.entries for text in (entry.result, entry.error, entry.checkpoint) if text)
+            )
+        except EncryptionKeyMissing as error:
+            self.gate.abort(error)
+        self.entries = {entry.name: entry for entry in snapshot.entries}
+        self.unchanged = dict(snapshot.unchanged)
+        self.changed_at = snapshot.changed_at
+        # The death of a child process is recorded as a failure, but it cuts off steps too.
+        self._was_interrupted = self.ctx.attempt > 1 and (snapshot.was_interrupted or self.backend.is_isolated)
+        self._seq = max([self._seq, *(entry.seq for entry in snapshot.entries)])
+        self._is_cancel_requested |= snapshot.is_cancel_requested
+
+    async def save(self, entry: Entry) -> None:
+        """Record an entry whose `seq` is already set."""
+        await self.call(self.backend.save(entry))
+        self.remember(entry)
+
+    def remember(self, entry: Entry) -> None:
+        """Add an entry that the backend has recorded."""
+        if len(self.entries) == WARNING_ENTRIES - 1 and entry.name not in self.entries:
+            self.ctx.log.warning(
+                "Run %s has %d journal entries, reads all of them whenever it resumes, and is dead-lettered at %d. "
+                "Raise ContinueAsNew to start a new journal.",
+                self.ctx.run_id,
+                WARNING_ENTRIES,
+                MAX_ENTRIES,
+            )
+        self.entries[entry.name] = entry
+        self.changed_at = self.backend.now()
+
+    # Cancellation
+
+    @property
+    def _deadline(self) -> datetime | None:
+        definition = self.options.definition
+        if definition is None or definition.deadline is None or self.options.inserted_at is None:
+            return None
+        return self.options.inserted_at + timedelta(seconds=definition.deadline)
+
+    def _on_deadline(self) -> None:
+        self._is_overdue = True
+        self.scheduler.wake_all()
+
+    def must_cancel(self, branch: Branch) -> bool:
+        """Return `True` if the branch has yet to receive the run's cancellation."""
+        return (self._is_cancel_requested or self._is_overdue) and not branch.has_seen_cancel
+
+    async def cancel(self, draft: Entry, reason: str | None = None) -> None:
+        """Record the run's cancellation, or a step's `Cancel`, as an operation's outcome."""
+        kind = RunCanceled if reason is None else Cancel
+        if reason is None:
+            reason = "The run was canceled." if self._is_cancel_requested else "The run has exceeded its deadline."
+        error = encode_failure(ErrorInfo(name=RunCanceled.__name__, message=reason), kind)
+        await self.save(draft._replace(state=CANCELED, seq=self.next_seq(), error=error))
+
+
+def next_payload(definition: Definition, request: ContinueAsNew) -> Any:
+    """Return the payload of a run's next generation, as a JSON value.
+
+    Raises:
+        PayloadInvalid: The arguments do not match the handler.
+    """
+    if isinstance(definition.payload, ParametersPayload):
+        return definition.payload.bind(*request.arguments, **request.keywords)[0]
+    if len(request.arguments) != 1 or request.keywords:
+        raise PayloadInvalid("Expected ContinueAsNew to have one argument, the payload of the next generation.")
+    return definition.payload.encode(request.arguments[0])
+
+
+def _dead_letter(error: ErrorInfo) -> AttemptResult:
+    return AttemptResult(outcome=Outcome.FAILED, permanent=True, error=error)
+
+
+def _parse(texts: list[str | None]) -> list[Any]:
+    values: list[Any] = []
+    for text in filter(None, texts):
+        with suppress(ValueError):  # The value is corrupt, so the handler could not read it either.
+            values.append(codec.decode(text))
+    return values

@@ -1,0 +1,435 @@
+"""Find common mistakes in durable handlers by reading their source code.
+
+The analysis follows the context from a handler into the functions of the same package
+that it calls. A finding fails `actorjobs check`, so uncertain cases are not reported.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import anyio
+
+from actorjobs._jobs.context import DURABLE_METHODS
+from actorjobs._jobs.definition import Definition, FunctionDefinition
+from actorjobs._jobs.durable.source import FunctionNode, Source, bound_names, read_handler, walk_body
+from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid, RunCanceled, RunFailed, StepFailed
+
+IGNORE_COMMENT = "# actorjobs: ignore"
+
+_IGNORE = re.compile(r"#\s*actorjobs:\s*ignore\b")
+_STEPS = ("step", "dispatch", "now")
+_WAITS = ("sleep", "wait_for", "wait_any")
+_TASK_FUNCTIONS = (asyncio.gather, asyncio.ensure_future, asyncio.wait, asyncio.as_completed, asyncio.shield)
+_TIMEOUT_BLOCKS = (asyncio.timeout, asyncio.timeout_at, anyio.fail_after, anyio.move_on_after)
+_USE_GATHER = "runs operations in a separate task, which is refused. Use ctx.gather(*coroutines)."
+_USE_TIMEOUT = (
+    "cancels operations, which is refused. Use ctx.options(timeout=...).step(...) or ctx.wait_for(..., timeout=...)."
+)
+
+_Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class Violation:
+    """A mistake in a handler, with a message that shows the form to write instead."""
+
+    path: str
+    line: int
+    message: str
+
+
+def lint(definitions: Iterable[Definition]) -> list[Violation]:
+    """Return the mistakes in the handlers of these jobs, ordered by file and line."""
+    violations: set[Violation] = set()
+    for definition in definitions:
+        name = _context_parameter(definition)
+        source = None if name is None else read_handler(definition)
+        if name is not None and source is not None:
+            linter = _Linter(definition)
+            linter.check_function(_enter(source, source.tree, {name}), None)
+            violations |= linter.violations
+    return sorted(violations)
+
+
+def _context_parameter(definition: Definition) -> str | None:
+    index = 2  # perform(self, payload, ctx)
+    if isinstance(definition, FunctionDefinition):
+        if not definition.takes_context:
+            return None
+        index = 0 if definition.is_context_first or isinstance(definition.payload, ParametersPayload) else 1
+    names = list(inspect.signature(definition.handler).parameters)
+    return names[index] if index < len(names) else None
+
+
+class _Function(NamedTuple):
+    """A function, and the names by which it refers to the handler's context."""
+
+    source: Source
+    tree: FunctionNode
+    contexts: frozenset[str]
+
+    def is_context(self, node: ast.AST) -> bool:
+        return isinstance(node, ast.Name) and node.id in self.contexts
+
+    def method(self, node: ast.AST) -> str | None:
+        """Return the context method that a node calls, without the suffix `_sync`."""
+        match node:
+            case ast.Call(func=ast.Attribute(value=receiver, attr=name)):
+                if self.is_context(receiver) or self.method(receiver) == "options":
+                    return name.removesuffix("_sync")
+            case _:
+                pass
+        return None
+
+    def operation(self, node: ast.AST) -> str | None:
+        """Return the method that a node calls, if the call is an operation."""
+        method = self.method(node)
+        if method == "dispatch" and isinstance(node, ast.Call):
+            is_named = node.args and (isinstance(node.args[0], ast.JoinedStr) or self.constant_name(node))
+            return method if is_named else None
+        return method if method in (*_STEPS, *_WAITS, "gather") else None
+
+    def constant_name(self, call: ast.Call) -> str | None:
+        """Return the first argument of a call if it is a string literal."""
+        match call.args:
+            case [ast.Constant(value=str(name)), *_]:
+                return name
+            case _:
+                return None
+
+    def callee(self, call: ast.Call) -> _Function | None:
+        """Return the helper that a call invokes, if the context reaches that helper."""
+        source = self.source
+        tree = None
+        contexts: set[str] = set()
+        if isinstance(call.func, ast.Name):
+            bindings = [node for node in walk_body(source.tree) if call.func.id in bound_names(node)]
+            if len(bindings) == 1 and isinstance(bindings[0], FunctionNode):
+                tree = bindings[0]
+                contexts = self.inherited_by(tree)
+        if tree is None:
+            passes_context = any(map(self.is_context, [*call.args, *(keyword.value for keyword in call.keywords)]))
+            helper = source.find_helper(call.func) if passes_context else None
+            if helper is None:
+                return None
+            source = helper
+            tree = helper.tree
+        is_bound = isinstance(call.func, ast.Attribute) and self.source.is_self(call.func.value)
+        for parameter, argument in zip([*tree.args.posonlyargs, *tree.args.args][is_bound:], call.args, strict=False):
+            if isinstance(argument, ast.Starred):
+                break
+            if self.is_context(argument):
+                contexts.add(parameter.arg)
+        contexts.update(keyword.arg for keyword in call.keywords if keyword.arg and self.is_context(keyword.value))
+        return _enter(source, tree, contexts) if contexts else None
+
+    def inherited_by(self, nested: FunctionNode) -> set[str]:
+        """Return the names of the context that a nested function does not shadow."""
+        return set(self.contexts).difference(name for node in ast.walk(nested.args) for name in bound_names(node))
+
+
+def _enter(source: Source, tree: FunctionNode, contexts: set[str]) -> _Function:
+    """Describe a function, dropping the names that it reassigns or whose type it tests."""
+    for node in walk_body(tree):
+        match node:
+            case ast.Name(id=name, ctx=ast.Store()):
+                contexts.discard(name)
+            case ast.Call(func=ast.Name(id="isinstance" | "hasattr"), args=[ast.Name(id=name), *_]):
+                contexts.discard(name)
+            case _:
+                pass
+    return _Function(source, tree, frozenset(contexts))
+
+
+class _Loop(NamedTuple):
+    """A loop that reaches the current node in every iteration.
+
+    Attributes:
+        is_concurrent: Whether each iteration is a branch of `ctx.gather`.
+        can_exit: Whether a `break`, `return`, or `raise` after the node ends the loop.
+    """
+
+    is_concurrent: bool = False
+    can_exit: bool = True
+
+
+class _Linter:
+    """The analysis of one job."""
+
+    def __init__(self, definition: Definition) -> None:
+        self.violations: set[Violation] = set()
+        self._is_durable = definition.is_durable
+        self._seen: set[tuple[_Function, _Loop | None]] = set()
+        self._has_own_tasks = False
+        """Whether the handler has entered `ctx.branches`, which permits other tasks."""
+
+    def check_function(self, function: _Function, loop: _Loop | None) -> None:
+        if (function, loop) not in self._seen:
+            self._seen.add((function, loop))
+            self._visit_block(function, function.tree.body, loop)
+
+    def _report(self, function: _Function, node: ast.expr, message: str) -> None:
+        if not _IGNORE.search(function.source.text(node)):
+            self.violations.add(Violation(function.source.path, node.lineno, message))
+
+    def _visit_block(self, function: _Function, block: Sequence[ast.stmt], loop: _Loop | None) -> None:
+        if loop is not None and loop.can_exit and _exits(block):
+            loop = None
+        for statement in block:
+            self._visit(function, statement, loop)
+            # Like an `if`, a guard clause may let only one iteration through.
+            guards = ast.Continue if loop is None or loop.can_exit else ast.Continue | ast.Return
+            if any(isinstance(node, guards) or function.method(node) == "scope" for node in _unscoped(statement)):
+                loop = None
+
+    def _visit(self, function: _Function, node: ast.AST, loop: _Loop | None) -> None:
+        """Check a node and its children. `loop` is `None` unless the node is repeated."""
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                self.check_function(_enter(function.source, node, function.inherited_by(node)), None)
+            case ast.Lambda() | ast.ClassDef():
+                pass
+            case ast.For() | ast.AsyncFor() | ast.While():
+                self._visit(function, *((node.test, _Loop()) if isinstance(node, ast.While) else (node.iter, loop)))
+                self._visit_block(function, node.body, _Loop())
+                self._visit_block(function, node.orelse, None)
+            case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+                self._visit_comprehension(function, node, _Loop(can_exit=False))
+            case ast.With() | ast.AsyncWith():
+                self._visit_with(function, node, loop)
+            case ast.Try() | ast.TryStar():
+                self._check_except(function, node)
+                # If a handler falls through, the loop continues even though the body ends in `break`.
+                is_retry = loop is not None and not all(_exits(handler.body) for handler in node.handlers)
+                if loop is not None and loop.can_exit and not is_retry and _exits(node.orelse + node.finalbody):
+                    loop = None
+                self._visit_block(function, node.body, _Loop(can_exit=False) if is_retry else loop)
+                for block in (*(handler.body for handler in node.handlers), node.orelse, node.finalbody):
+                    self._visit_block(function, block, None)
+            case ast.If() | ast.IfExp() | ast.Match() | ast.BoolOp():
+                condition, *branches = ast.iter_child_nodes(node) if not isinstance(node, ast.BoolOp) else node.values
+                self._visit(function, condition, loop)
+                for branch in branches:
+                    self._visit(function, branch, None)
+            case ast.Call():
+                self._visit_call(function, node, loop)
+            case _:
+                for child in ast.iter_child_nodes(node):
+                    self._visit(function, child, loop)
+
+    def _visit_comprehension(self, function: _Function, node: _Comprehension, loop: _Loop) -> None:
+        is_filtered = any(generator.ifs for generator in node.generators)
+        for child in ast.iter_child_nodes(node):
+            self._visit(function, child, None if is_filtered or isinstance(child, ast.comprehension) else loop)
+
+    def _visit_with(self, function: _Function, node: ast.With | ast.AsyncWith, loop: _Loop | None) -> None:
+        had_own_tasks = self._has_own_tasks
+        for manager in (item.context_expr for item in node.items):
+            self._visit(function, manager, loop)
+            self._has_own_tasks |= function.method(manager) == "branches"
+            if not isinstance(manager, ast.Call):
+                continue
+            if _is_among(function.source.resolve(manager.func), _TIMEOUT_BLOCKS):
+                if self._is_durable and any(_has_operations(function, statement, set()) for statement in node.body):
+                    self._report(function, manager, f"{ast.unparse(manager.func)}() {_USE_TIMEOUT}")
+            elif any(map(function.is_context, ast.walk(manager))):  # It is a scope, or it may open one.
+                loop = loop if function.method(manager) == "scope" and function.constant_name(manager) else None
+        self._visit_block(function, node.body, loop)
+        self._has_own_tasks = had_own_tasks
+
+    def _visit_call(self, function: _Function, call: ast.Call, loop: _Loop | None) -> None:
+        method = function.method(call)
+        if self._is_durable:
+            self._check_name(function, call, loop)
+            self._check_tasks(function, call)
+        elif (
+            isinstance(call.func, ast.Attribute) and function.is_context(call.func.value) and method in DURABLE_METHODS
+        ):
+            self._report(
+                function,
+                call,
+                f"JobContext has no method {call.func.attr}(). "
+                "Annotate the handler's context as ctx: aj.DurableContext.",
+            )
+        if (callee := function.callee(call)) is not None:
+            # A decorator may open a scope.
+            is_repeated = loop is not None and not callee.tree.decorator_list
+            self.check_function(callee, loop._replace(can_exit=False) if loop and is_repeated else None)
+        for child in ast.iter_child_nodes(call):
+            if method == "gather" and isinstance(child, ast.Starred) and isinstance(child.value, _Comprehension):
+                self._visit_comprehension(function, child.value, _Loop(is_concurrent=True, can_exit=False))
+            else:
+                self._visit(function, child, loop)
+
+    def _check_name(self, function: _Function, call: ast.Call, loop: _Loop | None) -> None:
+        operation = function.operation(call)
+        name = function.constant_name(call)
+        if loop is None or name is None:
+            return
+        if operation in _STEPS:
+            self._report(
+                function,
+                call,
+                f"The step name {name!r} is used in every iteration of a loop, but can be used only once per run. "
+                f'Include the item in the name, as in f"{name} {{item.id}}", or use `with ctx.scope(item.id):`.',
+            )
+        elif operation in _WAITS and loop.is_concurrent:
+            self._report(
+                function,
+                call,
+                f"The name {name!r} is used in every branch of ctx.gather(), but can repeat only within one branch. "
+                "Use `with ctx.scope(item.id):` inside each branch.",
+            )
+
+    def _check_tasks(self, function: _Function, call: ast.Call) -> None:
+        target = function.source.resolve(call.func)
+        method = call.func.attr if isinstance(call.func, ast.Attribute) else None
+        if target is asyncio.wait_for:  # noqa: TID251
+            advice = _USE_TIMEOUT
+        elif method in ("create_task", "start_soon") or _is_among(target, (asyncio.create_task, *_TASK_FUNCTIONS)):
+            advice = _USE_GATHER
+        else:
+            return
+        arguments = call.args
+        if method == "start_soon" and arguments:  # anyio takes the function and its arguments separately.
+            arguments = [ast.Call(func=arguments[0], args=arguments[1:], keywords=[])]
+        if not self._has_own_tasks and any(_is_unawaited_operation(function, argument) for argument in arguments):
+            self._report(function, call, f"{ast.unparse(call.func)}() {advice}")
+
+    def _check_except(self, function: _Function, node: ast.Try | ast.TryStar) -> None:
+        has_step = any(function.operation(child) in _STEPS for line in node.body for child in ast.walk(line))
+        if not (self._is_durable and has_step and all(_only_runs_operations(function, line) for line in node.body)):
+            return
+        for caught in (handler.type for handler in node.handlers if handler.type is not None):
+            classes = caught.elts if isinstance(caught, ast.Tuple) else [caught]
+            if all(_never_matches(function.source.resolve(kind)) for kind in classes):
+                names = ", ".join(map(ast.unparse, classes))
+                self._report(
+                    function,
+                    caught,
+                    f"`except {ast.unparse(caught)}` never matches, because a failed step raises StepFailed. "
+                    f"Use `except aj.StepFailed as error:` and test error.matches({names}).",
+                )
+
+
+def _is_among(value: object, candidates: Sequence[object]) -> bool:
+    return any(value is candidate for candidate in candidates)
+
+
+def _exits(block: Sequence[ast.stmt]) -> bool:
+    """Return `True` if a block always leaves the loop."""
+    match block:
+        case [*_, ast.Break() | ast.Return() | ast.Raise()]:
+            return True
+        case [*_, ast.If(body=body, orelse=orelse)]:
+            return _exits(body) and _exits(orelse)
+        case [*_, ast.With(body=body) | ast.AsyncWith(body=body)]:
+            return _exits(body)
+        case [*_, ast.Try() as last]:
+            return _exits(last.body + last.orelse) and all(_exits(handler.body) for handler in last.handlers)
+        case _:
+            return False
+
+
+def _unscoped(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a statement's nodes, except for nested functions and the items of `with`."""
+    yield node
+    for child in () if isinstance(node, FunctionNode) else ast.iter_child_nodes(node):
+        if not isinstance(child, ast.withitem):
+            yield from _unscoped(child)
+
+
+def _has_operations(function: _Function, node: ast.AST, seen: set[_Function]) -> bool:
+    """Return `True` if a node runs operations, directly or through helpers."""
+    match node:
+        case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda() | ast.Call(func=ast.Attribute(attr="run")):
+            return False  # `BranchGroup.run` accepts operations from any task.
+        case ast.Call() if function.operation(node):
+            return True
+        case ast.Call() if (callee := function.callee(node)) is not None and callee not in seen:
+            seen.add(callee)
+            if any(_has_operations(callee, statement, seen) for statement in callee.tree.body):
+                return True
+        case _:
+            pass
+    return any(_has_operations(function, child, seen) for child in ast.iter_child_nodes(node))
+
+
+def _is_unawaited_operation(function: _Function, node: ast.expr, *, follow_names: bool = True) -> bool:
+    """Return `True` if an expression is a coroutine with operations, or a list of them."""
+    match node:
+        case ast.Starred(value=inner) | ast.ListComp(elt=inner) | ast.GeneratorExp(elt=inner):
+            return _is_unawaited_operation(function, inner, follow_names=follow_names)
+        case ast.List(elts=items) | ast.Tuple(elts=items) | ast.Set(elts=items):
+            return any(_is_unawaited_operation(function, item, follow_names=follow_names) for item in items)
+        case ast.Name(id=name) if follow_names:
+            values = _assigned_values(function.tree, name)
+            return bool(values) and all(_is_unawaited_operation(function, item, follow_names=False) for item in values)
+        case ast.Call(func=called) if function.operation(node):
+            return not ast.unparse(called).endswith("_sync")
+        case ast.Call() if (callee := function.callee(node)) is not None:
+            return any(_has_operations(callee, statement, {callee}) for statement in callee.tree.body)
+        case _:
+            return False
+
+
+def _assigned_values(tree: FunctionNode, name: str) -> list[ast.expr]:
+    """Return the expressions that are assigned or appended to a variable."""
+    values: list[ast.expr] = []
+    for node in walk_body(tree):
+        match node:
+            case ast.Assign(value=ast.List(elts=[])) | ast.AnnAssign(value=ast.List(elts=[])):
+                pass
+            case (
+                ast.Assign(targets=[ast.Name(id=target)], value=value)
+                | ast.AnnAssign(target=ast.Name(id=target), value=ast.expr() as value)
+                | ast.Call(func=ast.Attribute(value=ast.Name(id=target), attr="append"), args=[value])
+            ) if target == name:
+                values.append(value)
+            case _:
+                pass
+    return values
+
+
+def _only_runs_operations(function: _Function, node: ast.AST) -> bool:
+    """Return `True` if nothing in a node can raise an exception, other than operations."""
+    match node:
+        case ast.Lambda():
+            return True
+        case ast.Call() if function.operation(node) or function.method(node) == "scope":
+            return all(_only_runs_operations(function, argument) for argument in (*node.args, *node.keywords))
+        case ast.Await(value=value):
+            return isinstance(value, ast.Call) and _only_runs_operations(function, value)
+        case (
+            ast.Assign(targets=[ast.Name()], value=value) | ast.AnnAssign(target=ast.Name(), value=ast.expr() as value)
+        ):
+            return _only_runs_operations(function, value)
+        case ast.withitem(context_expr=value):
+            return function.method(value) == "scope" and _only_runs_operations(function, value)
+        case _:
+            children = ast.iter_child_nodes(node)
+            return isinstance(node, _INERT) and all(_only_runs_operations(function, child) for child in children)
+
+
+_INERT = (
+    *(ast.Expr, ast.Return, ast.Pass, ast.Break, ast.Continue, ast.With, ast.keyword, ast.Load),
+    *(ast.Name, ast.Attribute, ast.Constant, ast.JoinedStr, ast.FormattedValue, ast.Tuple, ast.List, ast.Dict),
+)
+
+
+def _never_matches(kind: Any) -> bool:
+    """Return `True` if an operation cannot raise an exception of this class."""
+    if not (isinstance(kind, type) and issubclass(kind, Exception)):
+        return False
+    # Evaluating, validating, or decoding the arguments and results can raise these.
+    if issubclass(kind, AttributeError | InvalidOption | PayloadInvalid | ResultInvalid):
+        return False
+    return not any(issubclass(outcome, kind) for outcome in (StepFailed, RunFailed, RunCanceled))

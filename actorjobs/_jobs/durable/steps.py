@@ -1,0 +1,506 @@
+"""Steps: their tries, retries, timeouts, checkpoints, and the keys of their effects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from hashlib import sha256
+from inspect import isawaitable
+from typing import Any, NamedTuple, TypeVar, cast
+
+import anyio.to_thread
+import orjson
+
+from actorjobs import _codec as codec
+from actorjobs._jobs.context import ContextInternals, checkpoint_codec
+from actorjobs._jobs.dispatch.routing import effect_scope
+from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure
+from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, Journal
+from actorjobs._jobs.durable.transactions import has_open_transaction
+from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
+from actorjobs._model.journal import GENERATED_KEY, Entry, step_digest
+from actorjobs._model.lifecycle import AttemptResult, Suspension
+from actorjobs._model.retry import Retry, sole_error
+from actorjobs._model.run import CancelReason, Outcome
+from actorjobs._model.transaction import Transaction
+from actorjobs._support.clock import Timer
+from actorjobs._support.framework_hooks import thread_hooks
+from actorjobs.errors import (
+    AttemptCanceled,
+    AttemptTimedOut,
+    Cancel,
+    ContinueAsNew,
+    DuplicateRun,
+    Fail,
+    IdempotencyConflict,
+    InvalidOption,
+    LeaseLost,
+    NotDurable,
+    PayloadInvalid,
+    RestartActor,
+    ResultInvalid,
+    RetryLater,
+    RunCanceled,
+    RunStateConflict,
+    Snooze,
+    UnexpectedCancellation,
+    UnknownJob,
+    UnknownQueue,
+)
+
+T = TypeVar("T")
+
+CLEANUP_SECONDS = 5.0
+"""The time that a coroutine has to exit after its timeout, before the attempt is ended."""
+
+PERMANENT_ERRORS = (
+    *(Fail, PayloadInvalid, InvalidOption, UnknownJob, UnknownQueue),
+    *(DuplicateRun, IdempotencyConflict, RunStateConflict),
+)
+"""The errors that are never retried: `Fail`, and the library's own refusals."""
+
+
+class Step(NamedTuple):
+    """A call of `ctx.step`. `retry` and `timeout` override the run's defaults."""
+
+    name: str
+    kind: str
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    returns: codec.TypeCodec
+    retry: Retry | None = None
+    timeout: float | None = None
+    shield: bool = False
+
+
+class StepTry:
+    """One call of a step's function. It is the `EffectScope` while the function runs."""
+
+    def __init__(self, journal: Journal, branch: Branch, step: Step) -> None:
+        self.journal = journal
+        self.branch = branch
+        self.step = step
+        self.entry = journal.draft(step.name, step.kind, branch)
+        self.retry = step.retry or journal.options.retry
+        self.timeout = step.timeout or journal.options.timeout
+        self.deadline: datetime | None = None
+        if self.timeout is not None:
+            self.deadline = journal.backend.now() + timedelta(seconds=self.timeout)
+        self.connections: list[Any] = []
+        self.outcome = BranchOutcome()
+        self.is_over = False
+        self.has_timed_out = False
+        self.has_open_transaction = False
+        self.recorded: Entry | None = None
+        """The entry that `record_step_in` wrote, if the step called it."""
+        self.watchdog: Timer | None = None
+        self._state: dict[str, Any] | None = None
+        self._effects = Counter[str]()
+
+    @property
+    def state(self) -> dict[str, Any]:
+        if self._state is None:
+            self._state = cast("dict[str, Any]", codec.decode(self.entry.checkpoint or "{}"))
+        return self._state
+
+    def check_canceled(self) -> None:
+        """Stop the function if the try has timed out or the attempt is interrupted.
+
+        Raises:
+            AttemptCanceled: The try has timed out.
+        """
+        if self.journal.gate.is_interrupted:
+            self.journal.gate.stop()
+        is_late = not self.is_over and self.deadline is not None and self.journal.backend.now() >= self.deadline
+        if self.has_timed_out or is_late:
+            raise AttemptCanceled(CancelReason.TIMEOUT)
+
+    def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> tuple[str, str]:
+        """Return the keys of the step's next effect with this content. See `EffectScope`."""
+        self.check_canceled()
+        if content is None:
+            return "", ""
+        ctx = self.journal.ctx
+        if not spans_checkpoints:  # A try that resumes from a checkpoint does not repeat the effects before it.
+            content = (content, self.entry.checkpoint)
+        digest = sha256(orjson.dumps(content, default=repr, option=orjson.OPT_SORT_KEYS)).hexdigest()[:24]
+        self._effects[digest] += 1
+        step = step_digest(ContextInternals(ctx).idempotency_key, self.step.name)
+        effect = f"{step}:{digest}:{self._effects[digest]}"
+        shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
+
+    async def checkpoint(self, state: dict[str, Any]) -> None:
+        self._check_running("checkpoint()")
+        stored, text = checkpoint_codec().encode(state)
+        self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
+        await self.journal.save(self.entry)
+        self._state = stored
+
+    async def record_in(self, tx: Transaction, value: Any) -> None:
+        """Record the step's result in the caller's transaction.
+
+        Raises:
+            LeaseLost: Another attempt owns the run or has completed the step.
+        """
+        self._check_running("record_step_in()")
+        entry = self.success(value)
+        if not await self.journal.backend.save_in(entry, tx):
+            raise LeaseLost(f"Another attempt has taken over step {self.step.name!r}. Do not commit.")
+        self.recorded = entry
+
+    def _check_running(self, action: str) -> None:
+        self.check_canceled()
+        if self.is_over:
+            self.journal.gate.refuse(
+                f"{action} was called after step {self.step.name!r} had returned. Await it inside the step."
+            )
+
+    def success(self, value: Any) -> Entry:
+        """Return the entry for a result.
+
+        Raises:
+            ResultInvalid: The value cannot be stored.
+        """
+        returns = self.step.returns
+        return self.entry._replace(
+            state=DONE,
+            seq=self.journal.next_seq() if self.recorded is None else self.recorded.seq,
+            result=returns.encode(returns.conform(value))[1],
+            hidden_fields=hidden_fields_of(returns),
+            checkpoint=None,
+            due_at=None,
+        )
+
+    def failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> Expiry:
+        """Return the entry for an error, and the result that reports it as an attempt."""
+        journal = self.journal
+        now = journal.backend.now()
+        failures = self.entry.failures + 1
+        cause = sole_error(error)
+        is_retryable = isinstance(cause, RetryLater) or (
+            self.retry.allows(error) and not isinstance(cause, PERMANENT_ERRORS)
+        )
+        delay = self._backoff(failures, error) if is_retryable else 0.0
+        elapsed = (now - (self.entry.started_at or now)).total_seconds()
+        is_exhausted = failures >= self.retry.attempts or self.retry.exceeds_max_elapsed(elapsed, delay)
+        is_final = is_exhausted or not is_retryable
+        info = journal.redact(codec.truncate_error(error))
+        entry = self.entry._replace(
+            state=FAILED if is_final else PENDING,
+            seq=journal.next_seq(),
+            failures=failures,
+            error=encode_failure(info, type(cause), is_exhausted=is_exhausted and is_retryable),
+            due_at=None if is_final else now + timedelta(seconds=delay),
+        )
+        return Expiry(entry, AttemptResult(outcome=outcome, delay=0.0 if is_final else delay, counts=False, error=info))
+
+    def _backoff(self, failures: int, error: BaseException) -> float:
+        if isinstance(cause := sole_error(error), RetryLater):
+            return cause.delay
+        options = self.journal.options
+        override = None
+        if options.definition is not None and self.step.retry is None:
+            override = options.definition.backoff_override(failures, error, options.constructor_args)
+        return self.retry.delay(failures, error, self.journal.backend.random) if override is None else override
+
+    def timeout_error(self) -> AttemptTimedOut:
+        return AttemptTimedOut(f"Step {self.step.name!r} exceeded its timeout of {self.timeout:g} s.")
+
+    def expiry(self) -> Expiry:
+        """Return what to record if the try has to be abandoned with its attempt."""
+        entry, result = self.failure(self.timeout_error(), Outcome.TIMED_OUT)
+        # Other branches are cut off too, and need not wait for this step's backoff.
+        delay = 0.0 if self.branch.path else result.delay
+        return Expiry(entry, replace(result, delay=delay, suspension=Suspension()))
+
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Run the block as the step's function, and keep its error in `outcome`."""
+        token = effect_scope.set(self)
+        try:
+            with self.journal.backend.span(self.step.name):
+                yield
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            task = asyncio.current_task() if asyncio._get_running_loop() else None
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                raise
+            self.outcome = BranchOutcome(error=error)
+        finally:
+            self.is_over = True
+            effect_scope.reset(token)
+
+    def call_in_thread(self) -> Any:
+        step = self.step
+        try:
+            return step.function(*step.args, **step.kwargs)
+        finally:
+            self.has_open_transaction = has_open_transaction([], in_thread=True)
+
+
+async def run_step(journal: Journal, step: Step) -> Any:
+    """Return a step's recorded outcome, trying the step until it has one."""
+    branch = journal.enter(step.name)
+    entry = journal.find(step.name, step.kind, branch)
+    if entry is None:
+        with journal.operation(step.name):
+            is_blocking = journal.backend.is_isolated and not is_async(step.function)
+            failure = None
+            while (current := await _start(journal, branch, step, failure, is_blocking=is_blocking)) is not None:
+                try:
+                    with current.running():
+                        current.outcome = BranchOutcome(await _call(current, can_cancel=not is_blocking))
+                    failure = await _record(current)
+                finally:
+                    _finish(current)
+        entry = journal.find(step.name, step.kind, branch)
+    return _outcome(journal, step, entry)
+
+
+def run_step_sync(journal: Journal, step: Step) -> Any:
+    """Run a step like `run_step`, but call its function in the handler's thread."""
+    branch = journal.enter(step.name, in_thread=True)
+    entry = journal.find(step.name, step.kind, branch)
+    if entry is None:
+
+        async def advance(finished: StepTry | None) -> StepTry | None:
+            failure = None
+            if finished is not None:
+                try:
+                    failure = await _record(finished)
+                finally:
+                    _finish(finished)
+            return await _start(journal, branch, step, failure, is_blocking=True)
+
+        current = None
+        while (current := on_loop(journal, partial(advance, current))) is not None:
+            with current.running():
+                current.check_canceled()  # The gate may have closed while this thread was waking up.
+                current.outcome = BranchOutcome(current.call_in_thread())
+        entry = journal.find(step.name, step.kind, branch)
+    return _outcome(journal, step, entry)
+
+
+def on_loop(journal: Journal, make: Callable[[], Awaitable[T]]) -> T:
+    """Await `make()` on the event loop, from the thread of a `def` handler or step."""
+
+    async def capture() -> BranchOutcome:
+        # A task cannot pass every `BaseException` to another thread.
+        try:
+            return BranchOutcome(await make())
+        except BaseException as error:
+            return BranchOutcome(error=error)
+
+    if journal.gate.is_finished:  # The handler was abandoned, and the event loop may be gone.
+        journal.gate.stop()
+    value, error, _ = ContextInternals(journal.ctx).backend.run_on_loop(capture)
+    if isinstance(error, asyncio.CancelledError):
+        journal.gate.stop()
+    if error is not None:
+        raise error
+    return cast("T", value)
+
+
+async def _start(
+    journal: Journal, branch: Branch, step: Step, failure: Failure | None, *, is_blocking: bool
+) -> StepTry | None:
+    """Wait until the step may be tried, and start the try.
+
+    `is_blocking` means that the only way to stop the try is to end the attempt.
+
+    Returns:
+        The try, or `None` if the step has a final outcome.
+    """
+    scheduler = journal.scheduler
+    while True:
+        journal.gate.check()
+        entry = journal.entries.get(step.name)
+        if entry is not None and entry.state != PENDING:
+            return None
+        # An earlier attempt may have been cut off in this step. It has to finish before a
+        # cancellation is delivered, or the handler could not compensate for its effect.
+        due_at = None if entry is None else entry.due_at
+        may_have_started = branch.is_resuming if entry is None else due_at is None
+        is_shielded = step.shield or branch.is_handling_error
+        if journal.must_cancel(branch) and not (may_have_started or is_shielded):
+            await journal.cancel(journal.draft(step.name, step.kind, branch))
+        elif scheduler.is_draining and entry is None and not may_have_started:
+            draft = journal.draft(step.name, step.kind, branch)
+            await journal.save(draft._replace(seq=journal.next_seq(), due_at=draft.started_at))
+        elif failure is not None or (due_at is not None and scheduler.seconds_until(due_at)):
+            await scheduler.park(Blocker(step.name, due_at, failure=failure))
+            failure = None
+        elif scheduler.is_draining:
+            await scheduler.park(Blocker(step.name, journal.backend.now(), is_drained=True))
+        elif due_at is not None or not journal.entries:
+            # A pending entry without a due time means that a try has started. The first step
+            # needs one too, because a run without a journal is canceled without compensation.
+            draft = journal.draft(step.name, step.kind, branch)
+            await journal.save(draft._replace(seq=journal.next_seq(), due_at=None))
+        else:
+            break
+    branch.is_resuming = False
+    current = StepTry(journal, branch, step)
+    if current.timeout is not None:
+        seconds = current.timeout if is_blocking else current.timeout + CLEANUP_SECONDS
+        current.watchdog = journal.backend.watch(seconds, current.expiry)
+    journal.gate.step_started()
+    return current
+
+
+def _finish(current: StepTry) -> None:
+    _stop_watchdog(current)
+    current.outcome = BranchOutcome()  # An error's traceback refers to the try.
+    current.journal.gate.step_finished()
+
+
+def _stop_watchdog(current: StepTry) -> None:
+    if current.watchdog is not None:
+        current.watchdog.cancel()
+        current.watchdog = None
+
+
+async def _call(current: StepTry, *, can_cancel: bool) -> Any:
+    """Call the step's function from an `async def` handler, within its timeout."""
+    if current.timeout is None or not can_cancel:
+        return await _invoke(current)
+    backend = current.journal.backend
+    limit = asyncio.timeout(None)
+    timer = backend.call_later(current.timeout, lambda: limit.reschedule(0))
+    try:
+        async with limit:
+            return await _invoke(current)
+    except TimeoutError as error:
+        if not limit.expired():
+            raise
+        current.has_timed_out = True
+        backend.replace_actor()
+        raise current.timeout_error() from error.__cause__
+    finally:
+        timer.cancel()
+
+
+async def _invoke(current: StepTry) -> Any:
+    step = current.step
+    if is_async(step.function):
+        return await step.function(*step.args, **step.kwargs)
+
+    def capture() -> BranchOutcome:
+        # An error raised in the thread would form a reference cycle with its future.
+        try:
+            with thread_hooks():
+                return BranchOutcome(current.call_in_thread())
+        except BaseException as error:
+            return BranchOutcome(error=error)
+
+    current.journal.threads += 1
+    try:
+        # The queue's concurrency already limits the threads, so do not share a limiter.
+        limiter = anyio.CapacityLimiter(1)
+        value, error, _ = await anyio.to_thread.run_sync(capture, abandon_on_cancel=True, limiter=limiter)
+    finally:
+        current.journal.threads -= 1
+    if error is not None:
+        raise error
+    return await value if isawaitable(value) else value  # For example, a lambda that calls a coroutine function.
+
+
+async def _record(current: StepTry) -> Failure | None:
+    """Record the outcome of a try. Return its failure if the step will be retried."""
+    journal = current.journal
+    gate = journal.gate
+    name = current.step.name
+    value, error, _ = current.outcome
+    _stop_watchdog(current)
+    if isinstance(gate.fault, NotDurable) and gate.culprit is current:
+        gate.stop()
+    if error is not None:
+        return await _record_error(current, error)
+    if current.has_open_transaction or has_open_transaction(current.connections, in_thread=False):
+        gate.refuse(f"A database transaction is open at the end of step {name!r}. {OPEN_TRANSACTION_ADVICE}")
+    try:
+        entry = current.success(value)
+    except ResultInvalid as invalid:
+        entry = None
+        if not await _is_committed(current):
+            gate.refuse(
+                f"Step {name!r} completed, but its result cannot be stored: {invalid} "
+                "Return a JSON value, or annotate the function with a return type that Pydantic can serialize."
+            )
+    # The result from `record_step_in` takes precedence, unless its transaction was rolled back.
+    if entry is not None and (current.recorded in (None, entry) or not await _is_committed(current)):
+        await journal.save(entry)
+    journal.outcomes.add(DONE)
+    return None
+
+
+async def _is_committed(current: StepTry) -> bool:
+    """Return `True` if the transaction that was passed to `record_step_in` has committed."""
+    if current.recorded is None:
+        return False
+    journal = current.journal
+    stored = (entry for entry in (await journal.call(journal.backend.load())).entries if entry.state == DONE)
+    if not any(entry.name == current.step.name for entry in stored):
+        return False
+    journal.remember(current.recorded)
+    return True
+
+
+async def _record_error(current: StepTry, error: BaseException) -> Failure | None:
+    journal = current.journal
+    gate = journal.gate
+    if gate.is_interrupted:  # The error of a try that was cut off is not its outcome.
+        gate.stop()
+    if current.recorded is not None and has_open_transaction(current.connections, in_thread=False):
+        gate.refuse(
+            f"A database transaction is open at the end of step {current.step.name!r}. {OPEN_TRANSACTION_ADVICE}"
+        )
+    if await _is_committed(current):
+        return None
+    match cause := sole_error(error):
+        case Snooze():
+            due_at = journal.backend.now() + timedelta(seconds=cause.delay)
+            await journal.save(current.entry._replace(seq=journal.next_seq(), due_at=due_at))
+            return None
+        case Cancel() | RunCanceled():
+            await journal.cancel(current.entry, journal.redact(codec.truncate_error(cause)).message)
+            return None
+        case ContinueAsNew():
+            gate.refuse(f"ContinueAsNew was raised inside step {current.step.name!r}. Raise it from the handler.")
+        case RestartActor() | LeaseLost():
+            gate.abort(cause)
+        case AttemptCanceled():
+            current.has_timed_out = True
+            error = current.timeout_error().with_traceback(cause.__traceback__)
+        case asyncio.CancelledError():
+            gate.check()
+            error = UnexpectedCancellation("The step raised CancelledError but was not canceled.")
+        case _:
+            pass
+    entry, result = current.failure(error, Outcome.TIMED_OUT if current.has_timed_out else Outcome.FAILED)
+    journal.outcomes.add(FAILED)
+    await journal.save(entry)
+    return Failure(error, result) if entry.state == PENDING else None
+
+
+def _outcome(journal: Journal, step: Step, entry: Entry | None) -> Any:
+    """Return the result in a final entry, or raise its `StepFailed`."""
+    assert entry is not None
+    if entry.state == FAILED:
+        raise decode_failure(entry)
+    try:
+        return step.returns.decode(entry.result or "null")
+    except ResultInvalid as error:
+        journal.gate.refuse(
+            f"The recorded result of step {step.name!r} no longer matches its return type: {error} "
+            "Make the type accept the old value, or rename the step to run it again."
+        )

@@ -1,0 +1,80 @@
+"""Detect database transactions that are open across a durable operation.
+
+Such a transaction can roll back after a step inside it has been recorded, which would
+lose the step's writes. Bare database drivers are not detected.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from typing import Any
+from weakref import ref
+
+from actorjobs._jobs.dispatch.routing import effect_scope
+from actorjobs._model.transaction import STORE_CONNECTION
+from actorjobs._support.framework_hooks import transaction_checks
+
+
+def track_connections() -> None:
+    """Start tracking SQLAlchemy's connections, if the process uses SQLAlchemy."""
+    if "sqlalchemy" in sys.modules:
+        _listen()
+    if "sqlalchemy.orm" in sys.modules:
+        _listen_to_sessions()
+
+
+@cache
+def _listen() -> None:
+    from sqlalchemy import Pool, event
+
+    # A listener for the engine's "begin" event would slow down every query in the process.
+    event.listen(Pool, "checkout", _on_checkout)
+
+
+@cache
+def _listen_to_sessions() -> None:
+    from sqlalchemy import event
+    from sqlalchemy.orm import Session
+
+    event.listen(Session, "after_transaction_create", _on_session_begin)
+
+
+class _SessionTransaction:
+    """A session's transaction, which can hold changes before it has a connection."""
+
+    def __init__(self, session: Any, transaction: object) -> None:
+        self._session = ref(session)
+        self._transaction = ref(transaction)
+
+    @property
+    def is_valid(self) -> bool:
+        session = self._session()
+        return session is not None and session.in_transaction() and session.get_transaction() is self._transaction()
+
+
+def _on_session_begin(session: object, transaction: Any) -> None:
+    if transaction.parent is None and effect_scope.get() is not None:
+        _track(_SessionTransaction(session, transaction))
+
+
+def _on_checkout(_driver_connection: object, record: Any, connection: object) -> None:
+    if STORE_CONNECTION not in record.info:
+        _track(connection)
+
+
+def _track(connection: object) -> None:
+    connections: list[Any] | None = getattr(effect_scope.get(), "connections", None)
+    if connections is not None:
+        connections[:] = [*filter(_is_checked_out, connections), connection]
+
+
+def _is_checked_out(connection: Any) -> bool:
+    return bool(connection.is_valid)
+
+
+def has_open_transaction(connections: list[Any], *, in_thread: bool) -> bool:
+    """Return `True` if a connection is checked out or this thread is in a transaction."""
+    if connections and any(map(_is_checked_out, connections)):
+        return True
+    return in_thread and any(check() for check in transaction_checks)

@@ -1,1 +1,0 @@
-"""The handler's side of durable steps, sleeps, and messages."""

@@ -1,0 +1,289 @@
+"""The journal of a durable run, and the messages in its inbox.
+
+A journal maps names to outcomes. docs/jobs/durable-steps.md has the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from hashlib import sha256
+from typing import Any, NamedTuple, Protocol
+
+from actorjobs._model.run import ErrorInfo
+
+MAX_MESSAGE_NAME_LENGTH = 100
+
+GENERATED_KEY = "dispatch("
+"""The prefix of idempotency keys that the library generates, which searches skip."""
+
+
+class StepKind(StrEnum):
+    """The kind of operation that a journal entry records.
+
+    Attributes:
+        STEP: A call of `ctx.step` or `ctx.now`.
+        DISPATCH: A call of `ctx.dispatch` with a name.
+        SLEEP: A call of `ctx.sleep`.
+        WAIT: A call of `ctx.wait_for` or `ctx.wait_any`.
+    """
+
+    STEP = "step"
+    DISPATCH = "dispatch"
+    SLEEP = "sleep"
+    WAIT = "wait"
+
+
+class StepState(StrEnum):
+    """The state of a journal entry. Every state except `PENDING` is final.
+
+    Attributes:
+        PENDING: The operation is sleeping, waiting, or due for another try.
+        DONE: The operation returned. This includes a wait that timed out.
+        FAILED: The step has no tries left, or the awaited run did not succeed.
+        CANCELED: The operation raised `RunCanceled`.
+    """
+
+    PENDING = "pending"
+    DONE = "done"
+    FAILED = "failed"
+    CANCELED = "canceled"
+
+
+class MessageState(StrEnum):
+    """The state of a message in a run's inbox.
+
+    Attributes:
+        PENDING: No wait has received the message yet.
+        RECEIVED: A wait has received the message.
+        REJECTED: The message did not match the type that the handler expected.
+    """
+
+    PENDING = "pending"
+    RECEIVED = "received"
+    REJECTED = "rejected"
+
+
+class Entry(NamedTuple):
+    """A journal entry, as a handler's attempt reads and writes it.
+
+    See `StepRecord` for the fields. Here, JSON values remain text. The result of an
+    awaited run is not stored with the entry, but is filled in when the entry is read.
+    """
+
+    name: str
+    kind: str
+    state: str = StepState.PENDING.value
+    seq: int = 0
+    branch: str = ""
+    failures: int = 0
+    result: str | None = None
+    error: str | None = None
+    checkpoint: str | None = None
+    hidden_fields: str | None = None
+    source: str | None = None
+    other_run: str | None = None
+    due_at: datetime | None = None
+    started_at: datetime | None = None
+
+
+class Wait(NamedTuple):
+    """A request to complete a pending wait, or else to register it for a wake-up.
+
+    Attributes:
+        entry: The pending entry.
+        messages: The names of the messages that complete the wait.
+        runs: The IDs of the runs that complete the wait.
+        is_new: Whether the entry has not been recorded yet.
+        is_due: Whether the wait times out if nothing has arrived.
+        is_cancelable: Whether the wait must stay pending if the run is being canceled.
+    """
+
+    entry: Entry
+    messages: tuple[str, ...]
+    runs: tuple[str, ...]
+    is_new: bool
+    is_due: bool
+    is_cancelable: bool
+
+
+class WaitResult(NamedTuple):
+    """The recorded entry of a `Wait`, and whether the run is being canceled."""
+
+    entry: Entry
+    is_cancel_requested: bool = False
+
+
+class Snapshot(NamedTuple):
+    """The stored state from which an attempt resumes.
+
+    Attributes:
+        entries: The journal.
+        unchanged: The IDs of the awaited runs that are not known to have finished, by
+            the name of the wait.
+        is_cancel_requested: Whether the run is being canceled.
+        changed_at: The time of the journal's latest change, unless it is empty.
+        was_interrupted: Whether an attempt since that change may have cut off a step.
+    """
+
+    entries: list[Entry]
+    unchanged: Mapping[str, list[str]]
+    is_cancel_requested: bool = False
+    changed_at: datetime | None = None
+    was_interrupted: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepRecord:
+    """One entry in the journal of a durable run: a step, dispatch, sleep, or wait.
+
+    Values are not redacted.
+
+    Attributes:
+        name: The name that identifies the entry within its run, including the prefixes
+            of `ctx.scope`. Sleeps and waits are named like `sleep(pause)`,
+            `wait_for(approval)`, and `wait_any(reply)`, and repeats end in `#2`, `#3`,
+            and so on.
+        kind: The kind of operation.
+        state: The state of the operation.
+        seq: The position of the entry's latest change in the journal.
+        branch: The path of the `ctx.gather` branch, or `""` outside any branch.
+        attempt: The attempt of the run that last changed the entry.
+        failures: The number of the step's tries that failed.
+        result: The step's result or the received message, as a JSON value. For a
+            dispatch, it is `[run ID, whether the run already existed]`. For a wait for
+            another run, it is `None`.
+        error: The error of the step's latest failed try, or the reason that an awaited
+            run did not succeed.
+        checkpoint: The state that the pending step saved with `ctx.checkpoint`.
+        hidden_fields: The secret fields of `result`. `""` stands for the whole value.
+        awaited_messages: The names of the messages that a pending wait is waiting for.
+        awaited_runs: The IDs of the runs that a pending wait is waiting for.
+        source: The message name or run ID that completed the wait, or `None` if the
+            wait is pending or has timed out.
+        other_run: The ID of the run whose outcome completed the wait. It differs from
+            `source` if the awaited run was replayed.
+        due_at: The time at which the sleep ends, the wait times out, or the step is
+            retried.
+        started_at: The time at which the operation first started.
+        at: The time of the entry's latest change.
+        missing_key: The ID of an encryption key that this process lacks, or `None`.
+            Values that are encrypted with it are omitted.
+    """
+
+    name: str
+    kind: StepKind
+    state: StepState
+    seq: int = 0
+    branch: str = ""
+    attempt: int = 0
+    failures: int = 0
+    result: Any = None
+    error: ErrorInfo | None = None
+    checkpoint: Mapping[str, Any] | None = None
+    hidden_fields: tuple[str, ...] = ()
+    awaited_messages: tuple[str, ...] = ()
+    awaited_runs: tuple[str, ...] = ()
+    source: str | None = None
+    other_run: str | None = None
+    due_at: datetime | None = None
+    started_at: datetime | None = None
+    at: datetime | None = None
+    missing_key: str | None = None
+
+    @property
+    def tries(self) -> int:
+        """The number of the step's tries that succeeded or failed."""
+        return self.failures + (self.state is StepState.DONE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessageRecord:
+    """A message in the inbox of a durable run. The value is not redacted.
+
+    Attributes:
+        id: The ID of the message.
+        name: The name that the handler passes to `ctx.wait_for`.
+        state: The state of the message.
+        value: The content, as a JSON value.
+        hidden_fields: The secret fields of `value`. `""` stands for the whole value.
+        key: The idempotency key that the sender passed, if any.
+        sender: The principal set with `acting_as`, `run ID` for a handler, or `None`.
+        sent_at: The time at which the message was stored.
+        received_by: The name of the journal entry that received the message.
+        reason: The reason that the message was rejected.
+        missing_key: The ID of an encryption key that this process lacks, or `None`. The
+            value is then omitted.
+    """
+
+    id: str
+    name: str
+    state: MessageState
+    value: Any = None
+    hidden_fields: tuple[str, ...] = ()
+    key: str | None = None
+    sender: str | None = None
+    sent_at: datetime
+    received_by: str | None = None
+    reason: str | None = None
+    missing_key: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunKey:
+    """The address of a run by its business key, as returned by `job.key(...)`.
+
+    Attributes:
+        job: The job name.
+        key: The `idempotency_key` that the run is dispatched with.
+        tenant: The tenant of the run.
+        queue: The job's default queue, which the runtime's `Policy` sees.
+    """
+
+    job: str
+    key: str
+    tenant: str | None = None
+    queue: str = "default"
+
+
+class Position(Protocol):
+    """The place of an entry in its journal."""
+
+    @property
+    def seq(self) -> int: ...
+
+    @property
+    def branch(self) -> str: ...
+
+
+def branch_path(parent: str, fork: int, index: int) -> str:
+    """Return the path of branch number `index` in the parent's fork number `fork`."""
+    return f"{parent}{fork}.{index}/"
+
+
+def are_concurrent(first: str, second: str) -> bool:
+    """Return `True` if two branch paths descend from different branches of one fork."""
+    for left, right in zip(first.split("/"), second.split("/"), strict=False):
+        if left != right:
+            return left.partition(".")[0] == right.partition(".")[0]
+    return False
+
+
+def follows(later: Position, earlier: Position) -> bool:
+    """Return `True` if `later` may depend on the outcome of `earlier`."""
+    return later.seq > earlier.seq and not are_concurrent(later.branch, earlier.branch)
+
+
+def is_followed(entry: Position, journal: Iterable[Position]) -> bool:
+    """Return `True` if the handler has recorded anything after this entry's outcome."""
+    return any(follows(other, entry) for other in journal)
+
+
+def step_digest(idempotency_key: str, step: str) -> str:
+    """Return the part of a generated key that identifies the step that made it.
+
+    `idempotency_key` is the run's `ctx.idempotency_key`, which differs by generation.
+    """
+    return sha256(f"{idempotency_key}/{step}".encode()).hexdigest()[:24]

@@ -1,0 +1,124 @@
+"""A journal in memory, for handlers that run without a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+import orjson
+
+from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.values import message_codec
+from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
+from actorjobs._model.run import CancelReason, RunState, describe_state
+from actorjobs._model.transaction import Transaction
+from actorjobs._support.clock import Timer
+from actorjobs.errors import ContextMissing
+
+
+class RunOutcome(NamedTuple):
+    """The terminal state of an awaited run, and its result as a JSON value."""
+
+    state: RunState
+    result: Any = None
+
+
+class _NoTimer:
+    def cancel(self) -> None:
+        """Do nothing."""
+
+
+class MemoryJournal:
+    """A `JournalBackend` that skips time instead of suspending the run."""
+
+    is_isolated = False
+    random = staticmethod(random.random)
+
+    def __init__(
+        self, find_outcome: Callable[[str], Awaitable[RunOutcome | None]], messages: Mapping[str, Sequence[Any]] = {}
+    ) -> None:
+        """Create a backend.
+
+        Args:
+            find_outcome: Returns the outcome of a run, or `None` if it has not finished.
+            messages: The messages that the handler will receive, by name.
+        """
+        self.entries: dict[str, Entry] = {}
+        self._find_outcome = find_outcome
+        self._inbox = defaultdict[str, deque[str]](deque)
+        for name, values in messages.items():
+            self._inbox[name] += (message_codec(value.__class__).encode(value)[1] for value in values)
+        self._skipped = timedelta()
+        self._rejections: list[str] = []
+
+    def start(self) -> None:
+        """Do nothing, because there is no attempt to time."""
+
+    async def load(self) -> Snapshot:
+        return Snapshot(list(self.entries.values()), {})
+
+    async def save(self, entry: Entry) -> bool:
+        self.entries[entry.name] = entry
+        return True
+
+    async def save_in(self, entry: Entry, tx: Transaction) -> bool:
+        return await self.save(entry)
+
+    async def wait(self, wait: Wait) -> WaitResult:
+        entry = await self._complete(wait)
+        await self.save(entry)
+        return WaitResult(entry)
+
+    async def _complete(self, wait: Wait) -> Entry:
+        done = wait.entry._replace(state=StepState.DONE.value)
+        for name in wait.messages:
+            if self._inbox[name]:
+                return done._replace(source=name, result=self._inbox[name].popleft())
+        for run_id in wait.runs:
+            outcome = await self._find_outcome(run_id)
+            if outcome is not None:
+                done = done._replace(source=run_id, other_run=run_id)
+                if outcome.state is RunState.SUCCEEDED:
+                    return done._replace(result=orjson.dumps(outcome.result).decode())
+                error = {"name": "RunFailed", "message": f"Run {run_id} {describe_state(outcome.state)}."}
+                return done._replace(
+                    state=StepState.FAILED.value, error=orjson.dumps(error | {"state": outcome.state}).decode()
+                )
+        return done if wait.is_due else wait.entry
+
+    async def reject(self, entry: Entry, reason: str) -> bool:
+        self._rejections.append(f" A message for {entry.name} was set aside: {reason}")
+        return await self.save(entry)
+
+    async def poll(self) -> Sequence[str]:
+        return ()
+
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+        return _NoTimer()  # There is no later attempt that could take over from a stuck thread.
+
+    def replace_actor(self) -> None:
+        """Do nothing, because there is no pool."""
+
+    def interrupt(self, reason: CancelReason) -> None:
+        """Do nothing. The closed gate stops the handler at its next operation."""
+
+    def skip(self, seconds: float | None) -> bool:
+        if seconds is None:
+            advice = "".join(self._rejections) or " Provide the message or result, or set a timeout."
+            raise ContextMissing(f"The handler would wait forever.{advice}")
+        self._skipped += timedelta(seconds=seconds)
+        return True
+
+    def now(self) -> datetime:
+        return datetime.now(UTC) + self._skipped
+
+    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
+        return asyncio.get_running_loop().call_later(seconds, callback)
+
+    def span(self, name: str) -> AbstractContextManager[object]:
+        return nullcontext()

@@ -1,0 +1,338 @@
+"""Store the journals of durable runs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, exists, func, insert, select, update
+from sqlalchemy.exc import IntegrityError
+
+from actorjobs._codec.encryption import is_encrypted, parse_key_id
+from actorjobs._model.claims import Fence, Settlement
+from actorjobs._model.journal import Entry, Snapshot, StepKind, StepRecord, StepState, Wait, WaitResult
+from actorjobs._model.run import ErrorInfo, Outcome, RunState
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.context import (
+    Repository,
+    StoreContext,
+    fence_conditions,
+    reads,
+    record_event,
+    sanitize_text,
+    writes,
+)
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_RUN, attempts, messages, runs, steps, waits
+from actorjobs._store.sql.cipher import COLUMNS
+from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
+from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
+from actorjobs._store.workflows.waits import WaitGroup, unregister
+from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
+from actorjobs.errors import EncryptionKeyMissing
+
+KEY_RETENTION = timedelta(days=7)
+"""The time that the key of a received message outlives its generation."""
+
+_ENCRYPTED = COLUMNS[steps.name]
+_IS_PENDING = steps.c.state == StepState.PENDING.value
+
+
+def _loaded_column(name: str) -> ColumnElement[Any]:
+    """Select an entry's field. Replay rarely needs timestamps, which are slow to convert."""
+    if name in ("due_at", "started_at"):
+        return case((_IS_PENDING | (steps.c.kind == StepKind.WAIT.value), steps.c[name]))
+    return steps.c[name]
+
+
+_ENTRIES = select(steps.c.run_id, *map(_loaded_column, Entry._fields)).where(among(steps.c.run_id))
+_FINAL_ENTRIES = _ENTRIES.where(steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING)
+_CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
+_LAST_WRITER = select(func.max(steps.c.attempt)).where(steps.c.run_id == runs.c.id).correlate(runs).scalar_subquery()
+_WAS_INTERRUPTED = exists().where(
+    attempts.c.run_id == runs.c.id,
+    attempts.c.outcome.not_in([Outcome.FAILED.value, Outcome.SNOOZED.value, Outcome.SUSPENDED.value]),
+    attempts.c.number >= _LAST_WRITER,
+)
+_STATUSES = select(runs.c.id, runs.c.cancel_requested_at.is_not(None), _CHANGED_AT, _WAS_INTERRUPTED).where(
+    among(runs.c.id)
+)
+_REGISTERED = select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_RESULT)
+_SUSPENDED = select(runs.c.id, runs.c.state, runs.c.attempt, runs.c.generation, runs.c.cancel_requested_at).where(
+    among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES)
+)
+
+
+class JournalStore(Repository):
+    """The repository behind `store.journal`.
+
+    Every write of an attempt is fenced, and can be repeated if its response is lost.
+    """
+
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
+        super().__init__(context)
+        self._user_transactions = user_transactions
+
+    @reads
+    def load(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Snapshot]:
+        """Return the state from which each run resumes."""
+        ids = {"ids": list(run_ids)}
+        entries = self._read_entries(connection, _ENTRIES, ids)
+        statuses = {row[0]: row[1:] for row in connection.execute(_STATUSES, ids)}
+        unchanged: dict[str, dict[str, list[str]]] = defaultdict(dict)
+        if any(entry.state == PENDING and entry.kind == StepKind.WAIT for own in entries.values() for entry in own):
+            for row in connection.execute(_REGISTERED, ids):
+                if row.state == WAITING_FOR_RUN:
+                    unchanged[row.run_id].setdefault(row.name, []).append(row.source)
+        return [Snapshot(entries[run_id], unchanged[run_id], *statuses.get(run_id, ())) for run_id in run_ids]
+
+    def _read_entries(
+        self, connection: Connection, query: Any, parameters: Mapping[str, Any]
+    ) -> Mapping[str, list[Entry]]:
+        """Return decrypted entries by run ID, with the results of awaited runs."""
+        cipher = self._context.cipher
+        entries = defaultdict[str, list[Entry]](list)
+        awaited: set[str] = set()
+        for row in connection.execute(query, parameters):
+            run_id, entry = row[0], Entry._make(row[1:])
+            if cipher.keys is not None:
+                plain: dict[str, Any] = {name: cipher.decrypt(run_id, getattr(entry, name)) for name in _ENCRYPTED}
+                entry = entry._replace(**plain)
+            if entry.other_run is not None and entry.state == StepState.DONE:
+                awaited.add(entry.other_run)
+            entries[run_id].append(entry)
+        results: dict[str | None, str] = {}
+        ids = sorted(awaited)
+        for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
+            of_runs = select(runs.c.id, runs.c.result).where(among(runs.c.id, ids[start : start + 5000]))
+            results |= {row["id"]: row["result"] or "null" for row in self._context.fetch_all(connection, of_runs)}
+        for own in entries.values() if results else ():
+            own[:] = [entry._replace(result=results.get(entry.other_run, entry.result)) for entry in own]
+        return entries
+
+    async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool]:
+        """Record entries of running attempts.
+
+        Returns:
+            Whether each entry was saved. It is not if another attempt owns the run, or
+                if the stored entry is already final.
+        """
+        has_waits = any(entry.kind == StepKind.WAIT for _, entry in items)
+
+        def work(connection: Connection) -> list[bool]:
+            saved = self._save(connection, items)
+            pairs = zip(items, saved, strict=True) if has_waits else ()
+            canceled = [
+                (fence.run_id, entry.name) for (fence, entry), ok in pairs if ok and entry.kind == StepKind.WAIT
+            ]
+            unregister(connection, canceled)
+            return saved
+
+        return await self._context.database.write(work, only=None if has_waits else "one statement")
+
+    def _save(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
+        # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.
+        latest = {(fence.run_id, entry.name): (fence, entry) for fence, entry in sorted(items, key=_version)}
+        rows = [self._entry_to_row(fence, entry) | {"owner": fence.owner} for fence, entry in latest.values()]
+        saved = self._context.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
+        return [(key := (fence.run_id, entry.name)) in saved and latest[key][0] == fence for fence, entry in items]
+
+    def _entry_to_row(self, fence: Fence, entry: Entry) -> dict[str, Any]:
+        row = entry._asdict() | {"run_id": fence.run_id, "attempt": fence.attempt}
+        if entry.other_run is not None:
+            row["result"] = None  # The awaited run stores its own result, with its own encryption.
+        cipher = self._context.cipher
+        return row if cipher.keys is None else cipher.encrypt_row(fence.job, fence.run_id, row)
+
+    async def save_in(self, fence: Fence, entry: Entry, tx: Transaction) -> bool:
+        """Record a step in the caller's transaction, and return `True` if it was saved.
+
+        If two transactions record the same step, only one of them can commit it.
+        """
+
+        def work(connection: Connection) -> bool:
+            if connection.execute(select(runs.c.id).where(*fence_conditions(fence))).first() is None:
+                return False
+            row = self._entry_to_row(fence, entry) | {"at": self._context.now(connection)}
+            try:
+                with connection.begin_nested():
+                    connection.execute(insert(steps).values(row))
+            except IntegrityError:  # An earlier try or checkpoint may have left a pending entry.
+                is_entry = steps.c.run_id == fence.run_id, steps.c.name == entry.name, steps.c.attempt <= fence.attempt
+                is_own = (steps.c.attempt == fence.attempt) & (steps.c.seq == entry.seq)
+                return bool(
+                    connection.execute(update(steps).where(*is_entry, _IS_PENDING | is_own).values(row)).rowcount
+                )
+            return True
+
+        return await self._user_transactions.run(tx, work)
+
+    @writes
+    def wait(
+        self, connection: Connection, requests: Sequence[tuple[Fence, Wait]]
+    ) -> Sequence[WaitResult | Exception | None]:
+        """Complete or register waits.
+
+        Returns:
+            One result per wait. It is `None` if another attempt owns the run, `RowLocked`
+                if the run is locked, and `EncryptionKeyMissing` if what has arrived
+                cannot be decrypted.
+        """
+        context = self._context
+        locked, skipped = lock_runs(context, connection, {fence.run_id for fence, _ in requests}, skip_locked=True)
+        owned = [(fence, wait) for fence, wait in requests if _is_owned(fence, locked)]
+        keyed = {fence.run_id for fence, wait in owned if wait.messages and locked[fence.run_id]["idempotency_key"]}
+        if keyed:
+            adopt_messages(context, connection, keyed)
+        # If this request is a repeat after a lost response, the wait must not receive a second message.
+        names = {"ids": list(locked), "names": list({wait.entry.name for _, wait in owned})}
+        final = self._read_entries(connection, _FINAL_ENTRIES, names) if owned else {}
+        results: dict[tuple[Fence, str], Entry | Exception] = {}
+        group = WaitGroup(context, connection, owned)
+        changed: list[tuple[Fence, Entry]] = []
+        for fence, wait in owned:
+            name = wait.entry.name
+            entry = next((entry for entry in final[fence.run_id] if entry.name == name), None)
+            try:
+                if entry is None:
+                    is_held = wait.is_cancelable and locked[fence.run_id]["cancel_requested_at"] is not None
+                    entry = group.decide(fence, wait, is_held=is_held)
+                    if wait.is_new or entry.state != PENDING:
+                        changed.append((fence, entry))
+                results[fence, name] = entry
+            except EncryptionKeyMissing as error:
+                results[fence, name] = error
+        group.write()
+        self._save(connection, changed)
+
+        def respond(fence: Fence, wait: Wait) -> WaitResult | Exception | None:
+            result = results.get((fence, wait.entry.name), RowLocked() if fence.run_id in skipped else None)
+            if not isinstance(result, Entry):
+                return result
+            return WaitResult(result, locked[fence.run_id]["cancel_requested_at"] is not None)
+
+        return [respond(fence, wait) for fence, wait in requests]
+
+    @writes
+    def reject(self, connection: Connection, fence: Fence, entry: Entry, reason: str) -> bool:
+        """Set aside the message that a wait has received, and reset the wait to `entry`.
+
+        Returns:
+            `False` if another attempt owns the run.
+        """
+        if not _is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=False)[0]):
+            return False
+        of_wait = messages.c.recipient_id == fence.run_id, messages.c.received_by == entry.name
+        stored = select(steps.c.hidden_fields).where(steps.c.run_id == fence.run_id, steps.c.name == entry.name)
+        rejected = {"state": REJECTED, "received_by": None, "reason": sanitize_text(reason)}
+        connection.execute(update(messages).where(*of_wait).values(**rejected, hidden_fields=stored.scalar_subquery()))
+        is_entry = steps.c.run_id == fence.run_id, steps.c.name == entry.name
+        connection.execute(update(steps).where(*is_entry).values(self._entry_to_row(fence, entry)))
+        return True
+
+    @reads
+    def poll(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[str]]:
+        """Return the names of each run's waits for which something has arrived."""
+        ready = find_ready_waits(connection, run_ids)
+        return [[name for waiting_id, name in ready if waiting_id == run_id] for run_id in run_ids]
+
+    @reads
+    def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[StepRecord]]:
+        """Return each run's entries, in the order of their latest changes."""
+        sources = defaultdict[tuple[str, str, bool], list[str]](list)
+        for wait in connection.execute(_REGISTERED.order_by(waits.c.source), {"ids": list(run_ids)}):
+            sources[wait.run_id, wait.name, wait.awaited_id is not None].append(wait.awaited_id or wait.source)
+        records = defaultdict[str, list[StepRecord]](list)
+        query = select(steps).where(among(steps.c.run_id, run_ids)).order_by(steps.c.seq, steps.c.name)
+        for row in self._context.fetch_all(connection, query):
+            key = (row["run_id"], row["name"])
+            record = _row_to_record(sanitize_row(steps, row)[0], sources[*key, False], sources[*key, True])
+            records[row["run_id"]].append(record)
+        return [records[run_id] for run_id in run_ids]
+
+
+def _version(item: tuple[Fence, Entry]) -> tuple[int, int]:
+    return item[0].attempt, item[1].seq
+
+
+def _is_owned(fence: Fence, locked: Mapping[str, Row]) -> bool:
+    run = locked.get(fence.run_id)
+    owner = (RunState.RUNNING, fence.attempt, fence.owner)
+    return run is not None and (run["state"], run["attempt"], run["claimed_by"]) == owner
+
+
+def _row_to_record(row: Row, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
+    encrypted = [name for name in _ENCRYPTED if is_encrypted(row[name])]
+    error = read_error(row)
+    copied = ("name", "seq", "branch", "attempt", "failures", "source", "other_run", "due_at", "started_at", "at")
+    return StepRecord(
+        **{name: row[name] for name in copied},
+        kind=StepKind(row["kind"]),
+        state=StepState(row["state"]),
+        result=None if "result" in encrypted else read_json_column(row, "result", object, []),
+        checkpoint=None if "checkpoint" in encrypted else read_json_column(row, "checkpoint", dict, []),
+        error=ErrorInfo(**error) if error else None,
+        hidden_fields=read_names(row),
+        awaited_messages=tuple(awaited_messages),
+        awaited_runs=tuple(awaited_runs),
+        missing_key=parse_key_id(row[encrypted[0]]) if encrypted else None,
+    )
+
+
+class SuspensionHook:
+    """The `SettleHook` that starts new generations, and wakes runs that must not sleep.
+
+    A message, a finished run, or a cancellation can arrive while an attempt is ending.
+    """
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+
+    def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
+        return [settlement for settlement in settlements if settlement.suspension is not None]
+
+    def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
+        by_attempt = {(settlement.claim.run_id, settlement.claim.attempt): settlement for settlement in settled}
+        waiting = [run_id for (run_id, _), item in by_attempt.items() if item.suspension and item.suspension.awaits]
+        ready = set(find_ready_waits(connection, waiting)) if waiting else set[tuple[str, str]]()
+        woken: list[str] = []
+        for run in connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]}).mappings().all():
+            settlement = by_attempt.get((run["id"], run["attempt"]))
+            suspension = None if settlement is None else settlement.suspension
+            if settlement is None or suspension is None or run["state"] != settlement.decision.state:
+                continue  # The settlement was stale.
+            if suspension.payload is not None:
+                self._start_generation(connection, run, settlement.claim.job, suspension.payload, suspension.version)
+            is_canceled = run["cancel_requested_at"] is not None and not suspension.knows_cancel
+            if is_canceled or any((run["id"], name) in ready for name in suspension.awaits):
+                woken.append(run["id"])
+        if woken:
+            due = {"state": RunState.QUEUED.value, "available_at": self._context.now(connection)}
+            connection.execute(update(runs).where(among(runs.c.id, woken)).values(due))
+        return woken
+
+    def _start_generation(self, connection: Connection, run: Row, job: str, payload: str, version: int) -> None:
+        run_id = run["id"]
+        now = self._context.now(connection)
+        generation = run["generation"] + 1
+        values = {
+            "payload": self._context.cipher.encrypt(job, run_id, payload, "payload"),
+            "version": version,
+            "generation": generation,
+            "continued_at": now,
+            "failures": 0,
+            # The steps of the new generation have the same names, but must get new idempotency keys.
+            "deduplication_key": f"{run_id}.{generation}",
+        }
+        connection.execute(update(runs).where(runs.c.id == run_id).values(values))
+        for table in (steps, waits):
+            connection.execute(delete(table).where(table.c.run_id == run_id))
+        is_old = messages.c.recipient_id == run_id, messages.c.state != PENDING, messages.c.expires_at.is_(None)
+        connection.execute(delete(messages).where(*is_old, messages.c.key.is_(None)))
+        only_key = {"value": "", "received_by": None, "expires_at": now + KEY_RETENTION}
+        connection.execute(update(messages).where(*is_old).values(only_key))
+        record_event(connection, [run], "continued", RunState.SCHEDULED, now, generation=str(generation))

@@ -1,0 +1,199 @@
+"""Change journals when an operator retries, replays, or reschedules their runs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, bindparam, case, delete, insert, select, update
+
+from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.journal import (
+    GENERATED_KEY,
+    StepKind,
+    StepState,
+    are_concurrent,
+    follows,
+    is_followed,
+    step_digest,
+)
+from actorjobs._model.run import new_id
+from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
+from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.workflows.batches import detach_batches
+from actorjobs._store.workflows.inbox import PENDING, RECEIVED
+from actorjobs._store.workflows.waits import unregister
+from actorjobs.errors import InvalidOption
+
+_ID_TIMESTAMP_LENGTH = 18
+_UNSUCCESSFUL = (StepState.FAILED.value, StepState.CANCELED.value)
+_REOPENED = {"state": StepState.PENDING.value, "failures": 0, "error": None, "started_at": None}
+"""The changes that give a step all of its tries again. It keeps its checkpoint.
+
+The step also needs a due time, because a pending step without one has a try in progress.
+A sleep keeps its own.
+"""
+
+
+class _Position(NamedTuple):
+    name: str
+    kind: str
+    state: str
+    seq: int
+    branch: str
+
+
+class _Plan(NamedTuple):
+    """The entries to delete, and those to make pending again."""
+
+    removed: Sequence[_Position]
+    reopened: Collection[str]
+
+
+def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
+    """Decide which entries a retry or a replay repeats.
+
+    A failure that the handler has reacted to must stay, because later entries depend on
+    it. Only `from_step` can undo those entries.
+
+    Raises:
+        InvalidOption: The run has no entry named `from_step`.
+    """
+    rows = connection.execute(select(*steps.c[*_Position._fields]).where(steps.c.run_id == run_id)).mappings()
+    journal = [_Position(**sanitize_row(steps, row)[0]) for row in rows]
+    start = next((entry for entry in journal if entry.name == from_step), None)
+    if from_step is not None and start is None:
+        raise InvalidOption(f"Run {run_id} has no step {from_step!r}. Use `actorjobs runs show {run_id}` to list them.")
+    journal.sort(key=lambda entry: entry.seq)
+    removed = [entry for entry in journal if start is not None and (entry is start or follows(entry, start))]
+    undone = set(removed)
+    kept = [entry for entry in journal if entry not in undone]
+    latest = {entry.branch: entry for entry in journal}.values()
+    latest_kept = {entry.branch: entry for entry in kept}.values()
+
+    def is_handled(entry: _Position) -> bool:
+        # Undoing a compensation also reopens the sibling branches that it has followed.
+        is_sibling = start is not None and are_concurrent(entry.branch, start.branch)
+        return is_followed(entry, latest_kept if is_sibling else latest)
+
+    # Once a branch has compensated for a cancellation, its siblings must stay canceled too.
+    compensated = {entry.branch for entry in kept if entry.state == StepState.CANCELED and is_handled(entry)}
+    reopened: set[str] = set()
+    for entry in kept:
+        if entry.state not in _UNSUCCESSFUL or is_handled(entry):
+            continue
+        if entry.state == StepState.CANCELED and any(are_concurrent(entry.branch, other) for other in compensated):
+            continue
+        if entry.kind == StepKind.WAIT:  # It gets a new timeout.
+            removed.append(entry)
+        else:
+            reopened.add(entry.name)
+    return _Plan(removed, reopened)
+
+
+def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
+    """Reopen the failed and canceled entries that nothing has followed."""
+    query = select(steps.c.run_id).where(among(steps.c.run_id, run_ids), steps.c.state.in_(_UNSUCCESSFUL)).distinct()
+    for run_id in connection.execute(query).scalars().all():
+        rewind(connection, run_id, None)
+
+
+def rewind(connection: Connection, run_id: str, from_step: str | None) -> None:
+    """Prepare a run's journal for a retry, optionally from an earlier step.
+
+    Raises:
+        InvalidOption: The run has no entry named `from_step`.
+    """
+    plan = _plan(connection, run_id, from_step)
+    is_entry = steps.c.run_id == run_id, steps.c.name == bindparam("of_entry")
+    if plan.reopened:
+        due_at = case((steps.c.kind == StepKind.SLEEP.value, steps.c.due_at), else_=steps.c.at)
+        reopen = update(steps).where(*is_entry).values({**_REOPENED, "due_at": due_at})
+        connection.execute(reopen, _parameters(plan.reopened))
+    if not plan.removed:
+        return
+    connection.execute(delete(steps).where(*is_entry), _parameters([entry.name for entry in plan.removed]))
+    wait_names = [entry.name for entry in plan.removed if entry.kind == StepKind.WAIT]
+    if wait_names:
+        unregister(connection, [(run_id, name) for name in wait_names])
+        received = update(messages).where(
+            messages.c.recipient_id == run_id, messages.c.received_by == bindparam("of_entry")
+        )
+        connection.execute(received.values(state=PENDING, received_by=None), _parameters(wait_names))
+    _release_keys(connection, run_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
+
+
+def _parameters(names: Collection[str]) -> list[dict[str, str]]:
+    return [{"of_entry": name} for name in names]
+
+
+def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> None:
+    """Free the keys of the runs and batches that these steps created, so they get new ones."""
+    run = connection.execute(select(runs.c.namespace, runs.c.deduplication_key).where(runs.c.id == run_id)).one()
+    digests = {step_digest(run.deduplication_key or run_id, name) for name in names}
+
+    def is_released(key: str | None) -> bool:
+        owner, _, effect = (key or "").removeprefix(GENERATED_KEY).partition(":")
+        return owner == run_id and effect.partition(":")[0] in digests
+
+    children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
+    released = [{"of_run": child_id} for child_id, key in children if is_released(key)]
+    if released:
+        connection.execute(update(runs).where(runs.c.id == bindparam("of_run")).values(idempotency_key=None), released)
+    of_run = batches.c.namespace == run.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
+    created = connection.execute(select(batches.c.id, batches.c.key).where(*of_run))
+    if batch_ids := [batch_id for batch_id, key in created if is_released(key)]:
+        detach_batches(connection, batch_ids)
+
+
+def copy_journal(context: StoreContext, connection: Connection, from_step: str, old_id: str, replay_id: str) -> None:
+    """Give a replay the entries that precede a step, and the messages received so far.
+
+    Raises:
+        InvalidOption: The original run has no entry named `from_step`.
+        EncryptionKeyMissing: An entry or message cannot be decrypted.
+    """
+    plan = _plan(connection, old_id, from_step)
+    removed = {entry.name for entry in plan.removed}
+    job = context.fetch_run_row(connection, replay_id)["job"]
+
+    def read(table: Any, *conditions: Any) -> list[dict[str, Any]]:
+        rows = context.fetch_all(connection, select(table).where(*conditions).order_by(*table.primary_key))
+        check_decrypted(*(row.get(name) for row in rows for name in ("result", "error", "checkpoint", "value")))
+        return [dict(sanitize_row(table, row)[0]) for row in rows]
+
+    entries = [
+        context.cipher.encrypt_row(job, replay_id, row | {"run_id": replay_id, "attempt": 0})
+        | (_reopened(row) if row["name"] in plan.reopened else {})
+        for row in read(steps, steps.c.run_id == old_id)
+        if row["name"] not in removed
+    ]
+    pins = read(waits, waits.c.run_id == old_id, waits.c.state == KEEPS_RESULT)
+    pins = [row | {"run_id": replay_id} for row in pins if row["name"] not in removed]
+    copies: list[dict[str, Any]] = []
+    for row in read(messages, messages.c.recipient_id == old_id, messages.c.state == RECEIVED):
+        # The ID's timestamp orders the messages that were sent in one transaction, so the copy keeps it.
+        copy = row | {
+            "id": row["id"][:_ID_TIMESTAMP_LENGTH] + new_id()[_ID_TIMESTAMP_LENGTH:],
+            "recipient_id": replay_id,
+        }
+        copy |= {"state": PENDING, "received_by": None} if row["received_by"] in removed else {}
+        copies.append(context.cipher.encrypt_row(job, copy["id"], copy))
+    for table, rows in ((steps, entries), (waits, pins), (messages, copies)):
+        if rows:
+            connection.execute(insert(table), rows)
+    # The replay has taken over the batches of the original run.
+    _release_keys(connection, replay_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
+
+
+def _reopened(row: dict[str, Any]) -> dict[str, Any]:
+    return {**_REOPENED, "due_at": row["due_at" if row["kind"] == StepKind.SLEEP else "at"]}
+
+
+def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
+    """Shorten the sleeps and step backoffs of these runs to end no later than `due`."""
+    is_timer = steps.c.state == StepState.PENDING.value, steps.c.kind != StepKind.WAIT.value, steps.c.due_at > due
+    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *is_timer).values(due_at=due))

@@ -1,0 +1,108 @@
+"""Resume suspended runs.
+
+A wake-up is only a hint: the resumed handler checks for itself what has arrived. Waking
+a run too often is therefore harmless, but a wake-up must never be missed. Registering a
+wait, sending a message, signaling a wait, and settling an attempt all lock the waiting
+run's row, so each of them sees the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+
+from sqlalchemy import Connection, bindparam, or_, select, update
+
+from actorjobs._model.claims import NextAttempt
+from actorjobs._model.journal import MessageState
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import BLOCKED_UNTIL, RunState
+from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, messages, runs, waits
+from actorjobs._store.sql.new_rows import may_be_id
+from actorjobs._store.sql.rows import Row, sanitize_row
+from actorjobs._store.workflows.graph import BATCH_SIZE
+
+SUSPENDED_STATES = (RunState.SCHEDULED.value, RunState.RETRYING.value)
+
+_LOCKED_COLUMNS = (
+    *("id", "state", "queue", "job", "tenant", "attempt", "claimed_by", "available_at"),
+    *("replayed_as", "idempotency_key", "cancel_requested_at"),
+)
+_RUNS = (
+    select(*runs.c[*_LOCKED_COLUMNS])
+    .where(runs.c.namespace == bindparam("namespace"), among(runs.c.id))
+    .order_by(runs.c.id)
+)
+_LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
+
+_PENDING_MESSAGE = (
+    select(messages.c.id)
+    .where(
+        messages.c.recipient_id == waits.c.run_id,
+        messages.c.state == MessageState.PENDING.value,
+        messages.c.name == waits.c.source,
+    )
+    .limit(1)
+    .scalar_subquery()
+)
+_READY = select(waits.c.run_id, waits.c.name).where(
+    among(waits.c.run_id), or_(waits.c.state == SIGNALED, waits.c.awaited_id.is_(None) & _PENDING_MESSAGE.is_not(None))
+)
+
+
+def lock_runs(
+    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
+) -> tuple[dict[str, Row], set[str]]:
+    """Lock these runs in ID order, and return their rows and the skipped IDs."""
+    parameters = {"namespace": context.namespace, "ids": sorted(filter(may_be_id, run_ids))}
+    rows = connection.execute(_LOCK[skip_locked], parameters).mappings() if run_ids else ()
+    locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
+    existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()
+    return locked, set(existing).difference(locked)
+
+
+def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
+    """Make the suspended runs among these locked runs due, and return their attempts."""
+    asleep = [row for row in rows if row["state"] in SUSPENDED_STATES and now < row["available_at"] < BLOCKED_UNTIL]
+    if asleep:
+        due = update(runs).where(among(runs.c.id, [row["id"] for row in asleep]))
+        connection.execute(due.values(available_at=now, partition_key="", seq=runs.c.seq + 1))
+    return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in asleep]
+
+
+def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str]]:
+    """Return the run ID and name of each wait for which something has arrived."""
+    return [(run_id, name) for run_id, name in connection.execute(_READY, {"ids": list(run_ids)})]
+
+
+def signal_waits(
+    context: StoreContext, connection: Connection, ended: Collection[str] | None = None
+) -> tuple[list[NextAttempt], set[str]]:
+    """Signal the waits for runs that have finished, and wake the waiting runs.
+
+    Only the runs in `ended` are considered, or all finished runs if it is `None`.
+
+    Returns:
+        The runs that became due, and the IDs of the finished runs that must be checked
+            again, for example because a waiting run was locked.
+    """
+    awaited = runs.alias("awaited_runs")
+    query = (
+        select(waits.c.run_id, waits.c.awaited_id)
+        .join(runs, runs.c.id == waits.c.run_id)
+        .outerjoin(awaited, awaited.c.id == waits.c.awaited_id)
+        .where(waits.c.state == WAITING_FOR_RUN, runs.c.namespace == context.namespace)
+        .where(or_(awaited.c.state.is_(None), awaited.c.state.in_(sorted(TERMINAL))))
+        .limit(BATCH_SIZE)
+    )
+    pairs = connection.execute(query if ended is None else query.where(among(waits.c.awaited_id, ended))).all()
+    locked, _ = lock_runs(context, connection, {run_id for run_id, _ in pairs}, skip_locked=True)
+    signaled = [{"of_run": run_id, "of_awaited": awaited_id} for run_id, awaited_id in pairs if run_id in locked]
+    if not signaled:
+        return [], {awaited_id for _, awaited_id in pairs}
+    is_wait = waits.c.run_id == bindparam("of_run"), waits.c.awaited_id == bindparam("of_awaited")
+    connection.execute(update(waits).where(*is_wait, waits.c.state == WAITING_FOR_RUN).values(state=SIGNALED), signaled)
+    deferred = {awaited_id for run_id, awaited_id in pairs if run_id not in locked or len(pairs) == BATCH_SIZE}
+    return wake(connection, locked.values(), context.now(connection)), deferred

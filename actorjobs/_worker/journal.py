@@ -1,0 +1,195 @@
+"""Connect the journals of running attempts to the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import datetime
+from functools import partial
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, RetryItem
+from actorjobs._engine.services import Services
+from actorjobs._jobs.context import Signal
+from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.branches import STAY_SECONDS
+from actorjobs._jobs.durable.journal import Journal
+from actorjobs._model.claims import Fence
+from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import CancelReason, Run
+from actorjobs._model.transaction import Transaction
+from actorjobs._store import Store
+from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._support.clock import Timer
+from actorjobs._tasks import start_task
+from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs.errors import ActorJobsError, StoreUnavailable
+
+I = TypeVar("I")  # noqa: E741
+T = TypeVar("T")
+
+
+class JournalWriter:
+    """The group commits for the journals and messages of one process."""
+
+    def __init__(self, store: Store, writer: GroupCommitWriter, resolver: DependencyResolver) -> None:
+        self._store = store
+        self.resolver = resolver
+        self._writer = writer
+        journal = store.journal
+        self.saves = GroupCommit[tuple[Fence, Entry], bool]("steps", partial(self._persist, journal.save))
+        self.waits = GroupCommit[tuple[Fence, Wait], WaitResult | None]("waits", partial(self._persist, journal.wait))
+        self.loads = GroupCommit[str, Snapshot]("journal loads", partial(self._persist, journal.load))
+        self.polls = GroupCommit[str, Sequence[str]]("wait polls", journal.poll)
+        self.messages = GroupCommit[Message, Delivery]("messages", self._send, LOCKED_SECONDS)
+        self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
+        """The journals of the attempts in this process, by run ID."""
+        writer.register(self.saves, self.waits, self.loads, self.polls, self.messages)
+
+    async def _persist(
+        self, commit: Callable[[Sequence[I]], Awaitable[Sequence[T | Exception]]], items: Sequence[I]
+    ) -> Sequence[T | Exception]:
+        """Keep trying while the store is unavailable, or a finished step would be repeated."""
+        try:
+            return await commit(items)
+        except StoreUnavailable as error:
+            return [error if self._writer.is_abandoned else RetryItem()] * len(items)
+
+    async def _send(self, messages: Sequence[Message]) -> Sequence[Delivery | Exception]:
+        results = await self._store.inbox.send(messages)
+        for run_id in {result.run_id for result in results if isinstance(result, Delivery)}:
+            if (journal := self.journals.get(run_id or "")) is not None:
+                journal.notify(Signal.MESSAGE)
+        return results
+
+
+class StoredJournal:
+    """The `JournalBackend` of one attempt, which uses group commits and a fencing token."""
+
+    is_isolated = False
+    """A handler in a child process has its own backend, which delegates to this one."""
+
+    journal: Journal
+    """The journal that this backend serves, which is set before the handler starts."""
+
+    def __init__(self, attempt: RunningAttempt, services: Services, writer: JournalWriter) -> None:
+        self._attempt = attempt
+        self._services = services
+        self._writer = writer
+        self._fence = attempt.claim.fence
+        self.now: Callable[[], datetime] = attempt.now
+        self.call_later = services.clock.call_later
+        self.random = services.random.random
+        self.interrupt = attempt.cancel
+        self._busy = 0
+        """The number of running steps and store calls."""
+        self._active_at = 0.0
+        self._checkpoints: dict[str, str] = {}
+        self._expiring: dict[str, asyncio.Task[None]] = {}
+
+    def start(self) -> None:
+        self._active_at = self._services.clock.monotonic()
+        self._check_idle()
+
+    def _check_idle(self) -> None:
+        """Apply the job's timeout to each stretch of code between operations."""
+        timeout = self.journal.options.timeout
+        if timeout is not None:
+            # The handler makes no calls while it waits out a short timer.
+            idle_since = self._services.clock.monotonic() if self._busy else self._active_at
+            remaining = idle_since + timeout + 2 * STAY_SECONDS - self._services.clock.monotonic()
+            if remaining > 0:
+                self._attempt.call_later(max(remaining, 0.01), self._check_idle)
+            else:
+                self._attempt.cancel(CancelReason.TIMEOUT)
+
+    def _mark_active(self, change: int) -> None:
+        self._busy += change
+        self._active_at = self._services.clock.monotonic()
+
+    async def _track(self, request: Awaitable[T]) -> T:
+        self._mark_active(1)
+        try:
+            return await request
+        finally:
+            self._mark_active(-1)
+
+    async def load(self) -> Snapshot:
+        return await self._track(self._writer.loads.put(self._fence.run_id))
+
+    async def save(self, entry: Entry) -> bool:
+        if entry.name in self._expiring:  # The try's timeout is being recorded, so its own outcome is void.
+            await asyncio.wait({self._expiring[entry.name]})
+            return False
+        if entry.checkpoint is not None:
+            self._checkpoints[entry.name] = entry.checkpoint
+        return await self._track(self._writer.saves.put((self._fence, entry)))
+
+    async def save_in(self, entry: Entry, tx: Transaction) -> bool:
+        return await self._services.store.journal.save_in(self._fence, entry, tx)
+
+    async def wait(self, wait: Wait) -> WaitResult | None:
+        """Complete or register a wait. See `JournalBackend`.
+
+        Raises:
+            PolicyDenied: The handler may not read a run that it waits for.
+        """
+        guard = self._services.guard
+        if guard.is_enabled and wait.runs:
+            for run in await self._services.store.runs.get_each(wait.runs):
+                if isinstance(run, Run):
+                    await guard.run("read", run)
+        result = await self._track(self._writer.waits.put((self._fence, wait)))
+        if wait.runs and result is not None and result.entry.state == StepState.PENDING:
+            self._writer.resolver.schedule_check(wait.runs)  # A run may have finished before the wait was committed.
+        return result
+
+    async def reject(self, entry: Entry, reason: str) -> bool:
+        return await self._track(self._services.store.journal.reject(self._fence, entry, reason))
+
+    async def poll(self) -> Sequence[str]:
+        return await self._writer.polls.put(self._fence.run_id)
+
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+        self._mark_active(1)
+        return _Watch(self.call_later(seconds, partial(self._on_expiry, expire)), partial(self._mark_active, -1))
+
+    def _on_expiry(self, expire: Callable[[], Expiry]) -> None:
+        if not self._attempt.is_finished and not self.journal.gate.is_interrupted:
+            entry, result = expire()
+            self._expiring[entry.name] = start_task(self._expire(entry, result))
+
+    async def _expire(self, entry: Entry, result: AttemptResult) -> None:
+        # A child process builds the entry before the try starts, and so before its checkpoints.
+        entry = entry._replace(checkpoint=self._checkpoints.get(entry.name, entry.checkpoint))
+        with suppress(ActorJobsError):  # The try is then repeated without being counted.
+            await self._writer.saves.put((self._fence, entry))
+        self.replace_actor()
+        self.journal.gate.end(result, CancelReason.TIMEOUT)
+
+    def replace_actor(self) -> None:
+        slot = self._attempt.slot
+        slot.needs_restart |= slot.actor is not None
+
+    def skip(self, seconds: float | None) -> bool:
+        return False
+
+    def span(self, name: str) -> AbstractContextManager[object]:
+        tracer = self._services.tracer
+        return tracer.step(name) if tracer.is_on else nullcontext()
+
+
+class _Watch:
+    """A timer that reports its cancellation."""
+
+    def __init__(self, timer: Timer, on_cancel: Callable[[], None]) -> None:
+        self._timer = timer
+        self._on_cancel = on_cancel
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+        self._on_cancel()

@@ -1,0 +1,1 @@
+"""The randomized test of the journal model."""

@@ -1,0 +1,128 @@
+"""Compensations and resumed steps neither lose nor repeat effects."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from sqlalchemy.orm import Session
+
+import actorjobs as aj
+from tests.durable.effects import DAY, Declined, do, do_slowly, done, flaky, note, run_to_completion
+from tests.durable.test_cancellation import cancel_after
+
+
+async def test_identical_dispatches_after_a_checkpoint_are_not_dropped(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        async def pages() -> None:
+            page = ctx.state.get("page", 0)
+            await note.dispatch("page")
+            await ctx.checkpoint(page=page + 1)
+            if page < 2:
+                raise aj.Snooze(30)
+
+        await ctx.step("pages", pages)
+
+    await run_to_completion(sqlite_url, handler, note)
+    assert done == ["page"] * 3
+
+
+async def test_cancellation_does_not_skip_the_compensation_for_a_failure(sqlite_url: str) -> None:
+    async def ship() -> None:
+        await do_slowly("ship", 5)
+        raise aj.Fail("out of stock")
+
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("ship", ship)
+        except aj.StepFailed:
+            await ctx.step("refund", flaky, "refund")
+            raise
+
+    await cancel_after(1, sqlite_url, handler)
+    assert done == ["ship", "refund", "refund"]
+
+
+async def test_shielded_step_runs_before_the_cancellation_is_raised(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("use", do_slowly, "use", 5)
+        finally:
+            await ctx.options(shield=True).step("delete", do, "delete")
+        await ctx.step("report", do, "report")
+
+    finished = await cancel_after(1, sqlite_url, handler)
+    assert (finished.run.state, done) == ("canceled", ["use", "delete"])
+
+
+async def test_handled_cancel_of_a_step_does_not_hide_a_cancellation(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        with suppress(aj.RunCanceled):
+            await ctx.step("offer", do, "offer", aj.Cancel("declined"))
+        await ctx.sleep("trial", 600)
+        await ctx.step("charge", do, "charge")
+
+    finished = await cancel_after(1, sqlite_url, handler)
+    assert (finished.run.state, done) == ("canceled", ["offer"])
+
+
+async def test_no_step_starts_after_a_cancellation_in_the_backoff_of_the_run(every_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("reserve", do, "reserve")
+        await flaky("between steps")
+        await ctx.step("charge", do, "charge")
+
+    finished = await cancel_after(1, every_url, handler)
+    assert (finished.run.state, "charge" in done) == ("canceled", False)
+
+
+async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        async def pay() -> None:
+            try:
+                await ctx.sleep("payment", DAY)
+            except aj.RunCanceled:
+                await ctx.step("refund", do, "refund", aj.Fail("declined"))
+                raise
+
+        await ctx.gather(ctx.sleep("shipment", DAY), pay())
+
+    finished = await cancel_after(1, sqlite_url, handler)
+    assert (finished.run.state, finished.error.name) == ("dead_lettered", "StepFailed")
+
+
+async def test_compensated_error_is_not_retried_when_it_is_wrapped(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await flaky("between steps")
+        except OSError as error:
+            await ctx.step("refund", do, "refund")
+            raise Declined from error
+        await ctx.step("ship", do, "ship")
+
+    finished = await run_to_completion(sqlite_url, handler)
+    assert (finished.run.state, done) == ("dead_lettered", ["between steps", "refund"])
+
+
+async def timeout_around_a_suspension(ctx: aj.DurableContext) -> None:
+    async with asyncio.timeout(3600):
+        await ctx.sleep("trial", DAY)
+
+
+async def session_without_a_connection(ctx: aj.DurableContext) -> None:
+    with Session() as session, session.begin():
+        await ctx.step("charge", do, "charge")
+
+
+def sleep_that_is_not_awaited(ctx: aj.DurableContext) -> None:
+    _ = ctx.sleep("trial", DAY)
+
+
+@pytest.mark.parametrize(
+    "handler", [timeout_around_a_suspension, session_without_a_connection, sleep_that_is_not_awaited]
+)
+async def test_form_that_would_be_ignored_is_refused(sqlite_url: str, handler: object) -> None:
+    assert callable(handler)
+    finished = await run_to_completion(sqlite_url, handler)
+    assert (finished.error.name, done) == ("NotDurable", [])

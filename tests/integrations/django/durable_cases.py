@@ -1,0 +1,115 @@
+"""Cases for Django's test runner that cover durable handlers."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Any
+from unittest import skipIf
+
+import django
+import pytest
+from anyio.from_thread import start_blocking_portal
+from django.test import TestCase, TransactionTestCase
+
+import actorjobs as aj
+from actorjobs.integrations.django.runtime import runtime
+from actorjobs.testing import InlineDispatcher, RecordingDispatcher, fake_context
+from tests.integrations.django.shop.durable import (
+    atomic_around_step,
+    atomic_in_async_step,
+    atomic_in_step,
+    query_in_thread,
+    send_between_steps,
+    send_in_step,
+    welcome,
+)
+from tests.integrations.django.shop.models import Order
+
+needs_tasks = skipIf(django.VERSION < (6, 0), "django.tasks requires Django 6.")
+
+
+class OnAWorker(TransactionTestCase):
+    def setUp(self) -> None:
+        self.portal = self.enterContext(start_blocking_portal())
+        self.enterContext(self.portal.wrap_async_context_manager(runtime))
+
+    def wait(self, handle: aj.RunHandle[Any]) -> aj.Run:
+        return self.portal.call(runtime.runs.wait, handle.id, 60)
+
+    def count_children(self, handle: aj.RunHandle[Any]) -> int:
+        return len(self.portal.call(partial(runtime.runs.list, parent=handle.id)))
+
+    def assert_refused(self, handle: aj.RunHandle[Any], reason: str) -> None:
+        run = self.wait(handle)
+        assert (run.state, [error.name for error in run.errors]) == (aj.RunState.DEAD_LETTERED, ["NotDurable"])
+        assert reason in run.errors[0].message
+        assert self.count_children(handle) == 0
+
+    def assert_sent_once(self, kind: str) -> None:
+        handle = send_in_step.dispatch_sync(kind)
+        while (state := self.portal.call(handle.run).state) is not aj.RunState.SCHEDULED:
+            assert state is not aj.RunState.DEAD_LETTERED
+            time.sleep(0.01)
+        self.portal.call(runtime.runs.send, handle.id, "resume")
+        assert (self.wait(handle).result, self.count_children(handle)) == (1, 1)
+
+    def test_dispatch_between_steps_is_refused(self) -> None:
+        self.assert_refused(send_between_steps.dispatch_sync("job"), "outside of a step")
+
+    @needs_tasks
+    def test_enqueue_between_steps_is_refused(self) -> None:
+        self.assert_refused(send_between_steps.dispatch_sync("task"), "outside of a step")
+
+    def test_dispatch_in_a_retried_step_happens_once(self) -> None:
+        self.assert_sent_once("job")
+
+    @needs_tasks
+    def test_enqueue_in_a_retried_step_happens_once(self) -> None:
+        self.assert_sent_once("task")
+
+    def test_atomic_block_around_a_step_is_refused(self) -> None:
+        self.assert_refused(atomic_around_step.dispatch_sync(), "transaction")
+        assert not Order.objects.exists()
+
+    def test_atomic_block_in_a_step_commits_once(self) -> None:
+        handle = atomic_in_step.dispatch_sync()
+        assert (self.wait(handle).result, self.count_children(handle)) == (1, 1)
+
+    def test_def_step_of_an_async_handler_closes_its_connection(self) -> None:
+        assert self.wait(query_in_thread.dispatch_sync()).result == 0
+
+
+class WithTestingHelpers(TestCase):
+    """The transaction that `TestCase` wraps around each test is not the handler's."""
+
+    def test_atomic_block_around_a_step_is_refused(self) -> None:
+        with pytest.raises(aj.NotDurable, match="transaction"):
+            atomic_around_step(fake_context())
+
+    def test_atomic_block_in_a_step_works(self) -> None:
+        with RecordingDispatcher() as dispatched:
+            assert atomic_in_step(fake_context()) == 1
+        assert len(dispatched.of(welcome)) == 1
+
+    def test_dispatch_between_steps_is_refused(self) -> None:
+        with pytest.raises(aj.NotDurable, match="outside of a step"):
+            send_between_steps(fake_context(), "job")
+
+    async def test_inline_steps_use_the_test_connection(self) -> None:
+        await Order.objects.acreate(total=1)
+        with InlineDispatcher():
+            assert await (await atomic_in_async_step.dispatch()).result() == 2
+
+
+class Inline(TransactionTestCase):
+    """An inline `def` handler has its own thread, so it cannot share a test's transaction."""
+
+    def test_atomic_block_around_a_step_is_refused(self) -> None:
+        with InlineDispatcher(), pytest.raises(aj.NotDurable, match="transaction"):
+            atomic_around_step.dispatch_sync()
+
+    def test_atomic_block_in_a_step_works(self) -> None:
+        with InlineDispatcher():
+            atomic_in_step.dispatch_sync()
+        assert Order.objects.count() == 1

@@ -1,0 +1,287 @@
+"""Tests for the static checks of durable handlers.
+
+In each sample, a line that ends in `# !TEXT` must be reported with TEXT in the message.
+No other line may be reported.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from pathlib import Path
+from textwrap import dedent, indent
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._jobs.durable.lint import Violation, lint
+
+HEADER = """\
+import asyncio, contextlib
+from asyncio import gather as together
+import anyio
+from pydantic import BaseModel
+import actorjobs as aj
+from linted import helpers
+
+class Order(BaseModel): ...
+class Declined(Exception): ...
+async def work(*args): ...
+"""
+HELPERS = """\
+async def charge(order, context):
+    return await context.step("charge", print)
+
+async def retry(ctx):
+    await ctx.sleep("pause", 1)
+    await retry(ctx)
+"""
+
+Lint = Callable[[str], list[Violation]]
+
+
+@pytest.fixture
+def run_lint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lint]:
+    """Return a function that imports a module and lints its job `handler`."""
+
+    def run(code: str) -> list[Violation]:
+        (tmp_path / "linted").mkdir()
+        for name, text in {"__init__": "", "helpers": HELPERS, "jobs": code}.items():
+            (tmp_path / "linted" / f"{name}.py").write_text(text, encoding="utf-8")
+        monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]
+        runtime = aj.Runtime(jobs=[import_module("linted.jobs").handler])
+        return lint(map(runtime.definition, runtime.job_names))
+
+    yield run
+    for name in ("linted", "linted.helpers", "linted.jobs"):
+        sys.modules.pop(name, None)
+
+
+def as_handler(body: str) -> str:
+    signature = '@aj.job("job")\nasync def handler(ctx: aj.DurableContext, items: list[int]) -> None:'
+    return signature + indent(dedent(body), "    ")
+
+
+BODIES = {
+    "constant names in loops": """
+        for item in items:
+            await ctx.step("mail", work, item)  # !f"mail {item.id}"
+            await ctx.options(timeout=1).step("slow", work)  # !'slow'
+            await ctx.dispatch("child", handler, [])  # !'child'
+            ctx.now_sync("time")  # !'time'
+        while not await ctx.step("poll", work):  # !'poll'
+            await ctx.sleep("pause", 1)
+        while True:
+            if await ctx.step("ready", work):  # !'ready'
+                break
+        [await ctx.step("each", work, item) for item in items]  # !'each'
+        await ctx.gather(*(ctx.step("branch", work, item) for item in items))  # !'branch'
+        await ctx.gather(*(ctx.sleep("nap", item) for item in items))  # !every branch
+        for _ in range(3):
+            try:
+                await ctx.step("again", work)  # !'again'
+                break
+            except aj.StepFailed:
+                await ctx.sleep("backoff", 1)
+    """,
+    "legal loops": """
+        for item in await ctx.step("list", work):
+            await ctx.step(f"mail {item}", work)
+            await ctx.sleep("pause", 1)
+            await ctx.wait_for("reply")
+            await ctx.wait_any("first", "yes", "no")
+            if item == 0:
+                await ctx.step("only once", work)
+        else:
+            await ctx.step("afterwards", work)
+        for item in items:
+            await ctx.step("first only", work)
+            break
+        for item in items:
+            if item != 7:
+                continue
+            await ctx.step("the chosen item", work)
+        for item in items:
+            try:
+                await ctx.step("tried once", work)
+            except aj.StepFailed:
+                raise
+            else:
+                return
+        [await ctx.sleep("in turn", item) for item in items]
+        [item for item in await ctx.step("source", work)]
+        for other in items:
+            other.step("not a context", work)
+    """,
+    "scopes": """
+        with ctx.scope(len(items)):
+            for item in items:
+                await ctx.step("outside", work)  # !'outside'
+        for item in items:
+            with ctx.scope(item):
+                await ctx.step("covered", work)
+                await helpers.charge(item, ctx)
+                for part in items:
+                    await ctx.step("inner", work)  # !'inner'
+            with ctx.scope("same"):
+                await ctx.step("constant scope", work)  # !'constant scope'
+            with contextlib.ExitStack() as stack:
+                stack.enter_context(ctx.scope(item))
+                await ctx.step("on a stack", work)
+    """,
+    "nested functions": """
+        async def ship(item):
+            await ctx.step("ship", work, item)  # !'ship'
+        async def scoped(item):
+            with ctx.scope(item):
+                await ctx.step("pack", work, item)
+        async def guarded(item):
+            if item:
+                return
+            await ctx.step("guarded", work)
+        async def shadowed(ctx):
+            for item in items:
+                await ctx.step("another object", work)
+        await ctx.gather(*(ship(item) for item in items), *(scoped(item) for item in items))
+        for item in items:
+            await guarded(item)
+    """,
+    "tasks and timeouts": """
+        await asyncio.gather(ctx.step("a", work), work())  # !ctx.gather(
+        await together(*(helpers.charge(item, ctx) for item in items if item))  # !together()
+        asyncio.create_task(helpers.retry(ctx))  # !ctx.gather(
+        steps = []
+        steps.append(ctx.sleep("b", 1))
+        await asyncio.gather(*steps)  # !ctx.gather(
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step("c", work))  # !ctx.gather(
+        async with anyio.create_task_group() as group:
+            group.start_soon(ctx.step, "d", work)  # !ctx.gather(
+            group.start_soon(helpers.charge, 1, ctx)  # !ctx.gather(
+        await asyncio.wait_for(ctx.wait_for("e"), 5)  # !timeout=
+        async with asyncio.timeout(5):  # !timeout=
+            await ctx.step("f", work)
+        with anyio.move_on_after(5):  # !timeout=
+            await helpers.retry(ctx)
+    """,
+    "legal tasks and timeouts": """
+        async def fetch():
+            async with asyncio.timeout(5):
+                await asyncio.gather(work(ctx), ctx.dispatch(handler, []), ctx.progress(1))
+        value = await ctx.step("fetch", fetch)
+        await asyncio.gather(work(value), work(await ctx.step("argument", work)))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work())
+            await ctx.step("in the handler's task", work)
+        async with ctx.branches() as branches:
+            async def call(name):
+                return await branches.run(ctx.step(name, work))
+            await asyncio.gather(call("a"), branches.run(ctx.step("b", work)))
+    """,
+    "except clauses": """
+        try:
+            result = await ctx.step("a", work, items, flag=True)
+            await ctx.sleep("pause", 1)
+        except Declined:  # !error.matches(Declined)
+            pass
+        except (ValueError, TimeoutError):  # !error.matches(ValueError, TimeoutError)
+            pass
+        except (KeyError, aj.StepFailed):
+            pass
+        except (aj.RunFailed, aj.RunCanceled):
+            pass
+        except asyncio.CancelledError:
+            raise
+        except aj.ActorJobsError:
+            pass
+        except Exception:
+            pass
+        try:
+            await ctx.dispatch("b", handler, items)
+        except aj.PayloadInvalid:
+            pass
+        except aj.DuplicateRun:  # !StepFailed
+            pass
+    """,
+    "except clauses that can match": """
+        try:
+            await ctx.step("a", work, items[0])
+        except IndexError:
+            pass
+        try:
+            int(await ctx.step("b", work))
+        except ValueError:
+            pass
+        try:
+            first, second = await ctx.step("c", work)
+        except ValueError:
+            pass
+        try:
+            await ctx.dispatch(handler, items)
+        except aj.DuplicateRun:
+            pass
+    """,
+    "suppression": """
+        for item in items:
+            await ctx.step("a", work)  # actorjobs: ignore
+            await ctx.step(
+                "b", work
+            )  # actorjobs: ignore
+            await ctx.step("c", work)  # !'c'
+    """,
+}
+MODULES = {
+    "plain context": """
+        async def helper(job_context):
+            await job_context.sleep("pause", 1)  # !ctx: aj.DurableContext
+
+        async def adaptive(ctx):
+            if isinstance(ctx, aj.DurableContext):
+                await ctx.sleep("pause", 1)
+
+        @aj.job("job")
+        async def handler(order: Order, ctx: aj.JobContext) -> None:
+            await ctx.progress(0.5)
+            ctx.step_sync("a", work)  # !step_sync()
+            await ctx.options(timeout=1).step("b", work)  # !options()
+            await helper(job_context=ctx)
+            await adaptive(ctx)
+    """,
+    "job class": '''
+        class handler(aj.DurableJob[Order, None]):
+            name = "job"
+
+            async def perform(self, order, context):
+                """A string with
+        an unindented line."""
+                for item in range(2):
+                    await self.ship(context, item)
+
+            async def ship(self, ctx, item):
+                await ctx.step("ship", work, item)  # !'ship'
+    ''',
+}
+SAMPLES = {name: as_handler(body) for name, body in BODIES.items()} | {
+    name: dedent(module) for name, module in MODULES.items()
+}
+
+
+@pytest.mark.parametrize("sample", SAMPLES)
+def test_reports_exactly_the_marked_lines(run_lint: Lint, sample: str) -> None:
+    code = HEADER + SAMPLES[sample]
+    expected = {number: line.partition("# !")[2] for number, line in enumerate(code.splitlines(), 1) if "# !" in line}
+    violations = run_lint(code)
+    assert [(Path(found.path).name, found.line) for found in violations] == [("jobs.py", line) for line in expected]
+    for violation in violations:
+        assert expected[violation.line] in violation.message
+
+
+def test_mistake_in_a_helper_is_reported_in_its_file(run_lint: Lint) -> None:
+    [violation] = run_lint(HEADER + as_handler("\nfor item in items:\n    await helpers.charge(item, ctx)"))
+    assert (Path(violation.path).name, violation.line) == ("helpers.py", 2)
+
+
+def test_handler_without_source_is_skipped(run_lint: Lint) -> None:
+    hidden = as_handler("\nfor item in items:\n    await ctx.step('a', work)")
+    assert run_lint(f"{HEADER}exec({hidden!r})") == []
