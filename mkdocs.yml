@@ -90,6 +90,8 @@ nav:
           - docs/jobs/limits.md
           - docs/jobs/workflows.md
           - docs/jobs/durable-steps.md
+          - docs/jobs/durable-messages.md
+          - docs/jobs/durable-cancellation.md
           - docs/jobs/testing.md
       - Frameworks:
           - docs/integrations/web.md
@@ -143,6 +145,7 @@ nav:
       - docs/reference/admin-api.md
       - docs/reference/wire-format.md
       - docs/reference/run-states.md
+      - docs/reference/durable-rules.md
       - docs/reference/defaults.md
       - CHANGELOG.md
   - Explanation:

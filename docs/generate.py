@@ -24,7 +24,7 @@ CAUSES = {
     Transition.CLAIM: "A worker starts an attempt.",
     Transition.SUCCEED: "The handler returns.",
     Transition.RETRY: "The attempt fails and can be retried.",
-    Transition.SNOOZE: "The handler raises `Snooze`, sleeps, or waits for a message.",
+    Transition.SNOOZE: "The handler raises `Snooze` or `ContinueAsNew`, sleeps, or waits.",
     Transition.RELEASE: "The worker requeues the run, for example at shutdown.",
     Transition.RESCUE: "The worker dies.",
     Transition.DEAD_LETTER: "The error is non-retryable, no attempts remain, or the run keeps crashing workers.",

@@ -106,7 +106,9 @@ async def reserve_stock(order: Order) -> int:
     return 3
 
 
-async def book_parcel(order: Order) -> str:
+async def book_parcel(order: Order, ctx: aj.DurableContext) -> str:
+    if ctx.step_failures == 1:
+        await ctx.dispatch(send_delay_notice, order)
     if order.order_id % 140 == 6:
         await clock.sleep(10)
         raise TimeoutError("the carrier API timed out after 10 s")
@@ -115,12 +117,10 @@ async def book_parcel(order: Order) -> str:
 
 
 @aj.job("orders:fulfill", queue="orders", retry=aj.Retry(attempts=3, backoff=aj.Custom(30, 120)))
-async def fulfill(order: Order, ctx: aj.JobContext) -> str:
+async def fulfill(order: Order, ctx: aj.DurableContext) -> str:
     payment = await ctx.step("charge_card", charge_card, order)
     await ctx.step("reserve_stock", reserve_stock, order)
-    if ctx.attempt == 2:
-        await ctx.dispatch(send_delay_notice, order)
-    await ctx.step("book_parcel", book_parcel, order)
+    await ctx.step("book_parcel", book_parcel, order, ctx)
     return payment
 
 
