@@ -95,7 +95,7 @@ def run_filter(
         raise InvalidOption("job='*' would match every run. Use a prefix such as 'mail*', or omit job.")
     parse_search_terms(criteria.get("search"))
     for name, flag in (("replayed", replayed), ("has_journal", has_journal)):
-        if not isinstance(flag, bool | None):
+        if not isinstance(cast("object", flag), bool | None):
             raise InvalidOption(f"{name} must be True, False or None, got {type(flag).__name__}.")
     for text in (*(payload or {}), *(payload or {}).values()):
         check_strings(payload=text)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
 from actorjobs._admin.audit import Audit
-from actorjobs._codec import clip, decode
+from actorjobs._codec import TypeCodec, clip, decode
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, running_context
 from actorjobs._jobs.dispatch.routing import effect_scope, require_step
@@ -107,7 +107,7 @@ class MessageSender:
             raise InvalidOption(
                 f"Job {definition.name} cannot receive messages. Annotate its context as ctx: aj.DurableContext."
             )
-        declared = {} if definition is None else definition.messages
+        declared: Mapping[str, TypeCodec] = {} if definition is None else definition.messages
         if definition is not None and declared and name not in declared:
             raise InvalidOption(
                 f"Job {definition.name} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime, timedelta
 from functools import cache
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -41,10 +41,14 @@ class Requests(Protocol):
     async def request(self, method: str, **params: Any) -> Any: ...
 
 
-class _Watch(NamedTuple):
+class _Watch:
     """A timer that runs in the worker."""
 
-    cancel: Callable[[], Any]
+    def __init__(self, unwatch: Callable[[], object]) -> None:
+        self._unwatch = unwatch
+
+    def cancel(self) -> None:
+        self._unwatch()
 
 
 class PipeJournal:

@@ -28,13 +28,13 @@ APP = """
         raise ConnectionError("declined")
 
     @aj.job("shop:order", queue="orders", messages={"approval": Approval, "note": Approval})
-    async def order(ctx: aj.DurableContext, password: str) -> None:
+    async def order(ctx: aj.DurableContext, password: str) -> str:
         try:
             await ctx.options(retry=aj.Retry(2, backoff=aj.Fixed(0))).step("charge", decline)
         except aj.StepFailed:
             await ctx.step("sign in", lambda: {"user": "ada", "url": f"/home/{password}"})
         await ctx.dispatch("pack", pack.options(delay=3600))
-        await ctx.wait_for("approval", Approval)
+        return (await ctx.wait_for("approval", Approval)).signature
 
     runtime = aj.Runtime(jobs=[order, pack])
 """
@@ -86,6 +86,18 @@ def test_show_prints_redacted_steps_and_messages(cli: Cli, run_id: str) -> None:
         assert expected in text
     for secret in ("hunter2", "signed-by-ada"):
         assert secret not in text + str(shown)
+
+
+def test_show_redacts_the_secret_of_a_message_from_the_result(cli: Cli, run_id: str) -> None:
+    cli("runs", "send", run_id, "approval", '{"amount": 5, "signature": "signed-by-ada"}')
+    shop = importlib.import_module("shop")
+
+    async def finish() -> object:
+        async with shop.aj.Runtime(jobs=[shop.order, shop.pack]) as runtime:
+            return (await runtime.runs.wait(run_id)).result
+
+    assert asyncio.run(finish()) == "signed-by-ada"
+    assert cli.json("runs", "show", run_id)["run"]["result"] == REDACTED
 
 
 def test_send_is_idempotent_and_validates_its_arguments(cli: Cli, run_id: str) -> None:

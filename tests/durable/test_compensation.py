@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 from sqlalchemy.orm import Session
 
 import actorjobs as aj
-from tests.durable.effects import DAY, Declined, do, do_slowly, done, flaky, note, run_to_completion
+from actorjobs.testing.harness import JobHarness
+from tests.durable.effects import DAY, Declined, define, do, do_slowly, done, flaky, note, run_to_completion
 from tests.durable.test_cancellation import cancel_after
 
 
@@ -126,3 +128,75 @@ async def test_form_that_would_be_ignored_is_refused(sqlite_url: str, handler: o
     assert callable(handler)
     finished = await run_to_completion(sqlite_url, handler)
     assert (finished.error.name, done) == ("NotDurable", [])
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("is_last", [False, True])
+@pytest.mark.parametrize("operation", ["step", "sleep", "wait", "dispatch", "gather"])
+async def test_operation_without_await_is_refused(sqlite_url: str, operation: str, is_last: bool) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        {
+            "step": lambda: ctx.step("verify", do, "verify"),
+            "sleep": lambda: ctx.sleep("trial", DAY),
+            "wait": lambda: ctx.wait_for("approval"),
+            "dispatch": lambda: ctx.dispatch("notify", note, "notify"),
+            "gather": lambda: ctx.gather(ctx.sleep("trial", DAY)),
+        }[operation]()
+        if not is_last:
+            await ctx.step("charge", do, "charge")
+
+    finished = await run_to_completion(sqlite_url, handler, note)
+    assert (finished.error.name, done) == ("NotDurable", [])
+    assert "never awaited" in finished.error.message
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_operation_that_an_error_has_discarded_does_not_prevent_compensation(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.gather(ctx.step("ship", do, "ship"), ctx.sleep("", DAY))
+        except aj.InvalidOption:
+            await ctx.step("refund", do, "refund")
+            raise
+
+    finished = await run_to_completion(sqlite_url, handler)
+    assert (finished.error.name, done) == ("InvalidOption", ["refund"])
+
+
+async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        async def pay() -> None:
+            try:
+                await ctx.sleep("payment", 600)
+            except aj.RunCanceled:
+                await ctx.step("refund", do, "refund")
+                raise
+
+        async def ship() -> None:
+            await ctx.sleep("packing", 600)
+            await ctx.step("ship", do, "ship")
+
+        await ctx.gather(pay(), ship())
+
+    job = define(handler)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        handle = await job.dispatch()
+        await harness.advance(10)
+        await handle.cancel()
+        await harness.advance(10)
+        await harness.runtime.runs.retry(handle.id)
+        await harness.advance(hours=1)
+        assert ((await handle.run()).state, done) == ("canceled", ["refund"])
+
+
+async def test_dispatch_from_a_thread_without_the_context_of_its_step_is_refused(sqlite_url: str) -> None:
+    def handler(ctx: aj.DurableContext) -> None:
+        def fan_out() -> None:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(ctx.dispatch_sync, note, "child").exception()
+
+        ctx.step_sync("fan out", fan_out)
+
+    finished = await run_to_completion(sqlite_url, handler, note)
+    assert (finished.error.name, done) == ("NotDurable", [])
+    assert "thread of your own" in finished.error.message

@@ -84,9 +84,14 @@ async def pages(ctx: aj.DurableContext, page: int) -> None:
         raise aj.ContinueAsNew(2)
 
 
+@aj.job("shop:receipt")
+async def receipt(ctx: aj.DurableContext) -> str:
+    return f"paid with {(await ctx.step('charge', charge)).card}"
+
+
 @pytest.fixture
 async def users(make_runtime: MakeRuntime) -> AsyncGenerator[Users]:
-    async with make_runtime(ship, refund, untyped, parcel, saga, pages) as runtime:
+    async with make_runtime(ship, refund, untyped, parcel, saga, pages, receipt) as runtime:
         yield Users(runtime)
 
 
@@ -218,3 +223,10 @@ async def test_generation_is_shown(users: Users) -> None:
     text = await visible_text(users.shop, f"/runs/{run.id}")
     assert "Generation 2" in text
     assert "continued as new generation: 2" in text
+
+
+async def test_secret_of_a_step_is_redacted_from_the_result_of_the_run(users: Users) -> None:
+    run = await receipt.dispatch()
+    assert await run.result() == f"paid with {CARD}"
+    assert CARD not in await users.shop.text(f"/runs/{run.id}")
+    assert f"paid with {REDACTED}" in await visible_text(users.shop, f"/runs/{run.id}")

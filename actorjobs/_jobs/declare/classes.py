@@ -153,7 +153,7 @@ class Job(Generic[P, R, C]):
 
     if MYPY:  # mypy checks an override against every base class, so this must allow for `DurableJob`.
 
-        def perform(self, payload: P, ctx: DurableContext[C], /) -> R | Coroutine[Any, Any, R]:
+        def perform(self, payload: P, ctx: DurableContext[C], /) -> R | Coroutine[Any, Any, R]:  # pyright: ignore[reportRedeclaration]
             raise NotImplementedError
 
     else:

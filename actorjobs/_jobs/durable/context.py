@@ -17,6 +17,7 @@ from uuid import UUID, uuid5
 
 from typing_extensions import ParamSpec, TypeVar, Unpack
 
+from actorjobs._codec import TypeCodec
 from actorjobs._jobs.context import C, JobContext
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
@@ -30,7 +31,7 @@ from actorjobs._jobs.dispatch.routing import effect_scope, require_step, with_ke
 from actorjobs._jobs.durable import waits
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.branches import Branch, BranchOutcome, Fork, discard
-from actorjobs._jobs.durable.journal import Journal, JournalOptions
+from actorjobs._jobs.durable.journal import AwaitGuard, Journal, JournalOptions
 from actorjobs._jobs.durable.steps import Step, StepTry, on_loop, run_step, run_step_sync
 from actorjobs._jobs.durable.values import is_async, return_codec, type_codec
 from actorjobs._jobs.durable.waits import MessageSource, Received
@@ -189,16 +190,16 @@ class DurableContext(JobContext[C]):
         self._journal.claim_step(name)
         return Step(name, kind, function, args, kwargs, returns)
 
-    def _require_async(self, name: str) -> None:
+    def _expect_await(self, name: str) -> AwaitGuard:
         if not self._journal.is_async:
             self._journal.gate.refuse(
                 f"{name!r} would be skipped, because a def handler cannot await it. "
                 "Call the method that ends in _sync, such as ctx.step_sync() or ctx.sleep_sync()."
             )
+        return AwaitGuard(self._journal, name)
 
     def _step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        self._require_async(step.name)
-        return run_step(self._journal, step)
+        return run_step(self._journal, step, self._expect_await(step.name))
 
     def _step_sync(self, step: Step) -> Any:
         if step.name not in self._journal.entries and is_async(step.function):
@@ -399,7 +400,7 @@ class DurableContext(JobContext[C]):
     @overload
     async def dispatch(self, job: Envelope, /, *, tx: Transaction | None = None) -> RunHandle[Any]: ...
 
-    def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, RunHandle[Any]]:
+    def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, RunHandle[Any]]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Dispatch a child run as a step: `ctx.dispatch(name, job, ...)`.
 
         The step records the child's ID, so the child is created once. Inside a step, omit
@@ -426,12 +427,12 @@ class DurableContext(JobContext[C]):
         """
         if not isinstance(job, str):
             return self._dispatch(job, args, kwargs)
-        self._require_async(job)
         request = self._child_request(job, args, kwargs)
         step = self._prepare(job, self._send_once, (request,), {}, StepKind.DISPATCH.value)
+        guard = self._expect_await(step.name)
 
         async def run() -> RunHandle[Any]:
-            return self._child_handle(step.name, request, await run_step(self._journal, step))
+            return self._child_handle(step.name, request, await run_step(self._journal, step, guard))
 
         return run()
 
@@ -460,7 +461,7 @@ class DurableContext(JobContext[C]):
     @overload
     def dispatch_sync(self, job: Envelope, /, *, tx: Transaction | None = None) -> RunHandle[Any]: ...
 
-    def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
+    def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Dispatch a child run from a `def` handler. See `dispatch`."""
         if not isinstance(job, str):
             if effect_scope.get() is None and self._journal.options.definition is not None:
@@ -647,9 +648,10 @@ class DurableContext(JobContext[C]):
         return self._block(waits.wait, *self._wait_any_arguments(name, sources, timeout))
 
     def _await(self, operation: Callable[..., Awaitable[T]], name: str, *arguments: Any) -> Coroutine[Any, Any, T]:
-        self._require_async(name)
+        guard = self._expect_await(name)
 
         async def run() -> T:
+            guard.is_awaited = True
             return await operation(self._journal, self._journal.enter(name), name, *arguments)
 
         return run()
@@ -690,7 +692,7 @@ class DurableContext(JobContext[C]):
     def _message_source(self, name: str, kind: Any) -> MessageSource:
         check_text(name, "the message name", MAX_MESSAGE_NAME_LENGTH)
         definition = self._journal.options.definition
-        declared = {} if definition is None else definition.messages
+        declared: Mapping[str, TypeCodec] = {} if definition is None else definition.messages
         if declared and name not in declared:
             raise InvalidOption(
                 f"Job {self.job!r} does not declare the message {name!r}, so it can never be sent. Add it to messages=."
@@ -712,7 +714,7 @@ class DurableContext(JobContext[C]):
     @overload
     async def gather(self, *branches: Awaitable[T]) -> list[T]: ...
 
-    async def gather(self, *branches: Awaitable[Any]) -> Any:  # pyright: ignore[reportInconsistentOverload]
+    async def gather(self, *branches: Awaitable[Any]) -> Any:
         """Run operations, or coroutines that contain operations, concurrently.
 
         Branches can sleep and wait. The run is suspended when none of them can continue.

@@ -85,6 +85,21 @@ class JournalOptions(NamedTuple):
     constructor_args: str | None = None
 
 
+class AwaitGuard:
+    """An object that an operation's coroutine holds, to report a missing `await`."""
+
+    __slots__ = ("_journal", "_name", "is_awaited")
+
+    def __init__(self, journal: Journal, name: str) -> None:
+        self._journal = journal
+        self._name = name
+        self.is_awaited = False
+
+    def __del__(self) -> None:
+        if not self.is_awaited:
+            self._journal.skipped = self._name
+
+
 class Journal:
     """The `Supervisor` of a durable handler, and the state that its operations share."""
 
@@ -105,6 +120,8 @@ class Journal:
         """`DONE` if a try has succeeded in this attempt, and `FAILED` if one has failed."""
         self.on_signal: Callable[[Signal], None] | None = None
         """A callback that forwards signals to the handler's child process."""
+        self.skipped: str | None = None
+        """The name of an operation that was discarded without being awaited."""
         self._root = Branch(self.gate)
         self._seq = 0
         self._steps: set[str] = set()
@@ -170,6 +187,7 @@ class Journal:
         track_connections()
         self._steps.clear()
         self._repeats.clear()
+        self.skipped = None
         gate.is_finished = False
         self._root = Branch(
             gate,
@@ -179,6 +197,8 @@ class Journal:
         token = effect_scope.set(self._root)
         try:
             yield
+            if self.skipped is not None:
+                self._refuse_skipped()
         except BaseException as error:
             self._on_error(error)
             if gate.fault is None and self._failure is None:
@@ -373,8 +393,17 @@ class Journal:
             gate.refuse(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
         if (handled := sys.exception()) is not None:
             self._handled[id(handled)] = handled
+            self.skipped = None  # The error may have discarded it, for example among the arguments of `gather`.
+        elif self.skipped is not None:
+            self._refuse_skipped()
         branch.is_handling_error = handled is not None or bool(branch.parent and branch.parent.is_handling_error)
         return branch
+
+    def _refuse_skipped(self) -> NoReturn:
+        self.gate.refuse(
+            f"{self.skipped!r} was never awaited, so the run would continue without it. "
+            "Add `await`, or pass it to `await ctx.gather(...)`."
+        )
 
     def _refuse_caller(self, name: str, *, is_in_step: bool) -> NoReturn:
         if is_in_step:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -21,7 +20,7 @@ from actorjobs._jobs.context import ContextInternals, checkpoint_codec
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure
-from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, Journal
+from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
 from actorjobs._model.journal import GENERATED_KEY, Entry, step_digest
@@ -65,6 +64,8 @@ PERMANENT_ERRORS = (
 )
 """The errors that are never retried: `Fail`, and the library's own refusals."""
 
+_NO_OUTCOME = BranchOutcome()
+
 
 class Step(NamedTuple):
     """A call of `ctx.step`. `retry` and `timeout` override the run's defaults."""
@@ -94,7 +95,7 @@ class StepTry:
         if self.timeout is not None:
             self.deadline = journal.backend.now() + timedelta(seconds=self.timeout)
         self.connections: list[Any] = []
-        self.outcome = BranchOutcome()
+        self.outcome = _NO_OUTCOME
         self.is_over = False
         self.has_timed_out = False
         self.has_open_transaction = False
@@ -102,7 +103,7 @@ class StepTry:
         """The entry that `record_step_in` wrote, if the step called it."""
         self.watchdog: Timer | None = None
         self._state: dict[str, Any] | None = None
-        self._effects = Counter[str]()
+        self._effects: dict[str, int] = {}
 
     @property
     def state(self) -> dict[str, Any]:
@@ -131,7 +132,7 @@ class StepTry:
         if not spans_checkpoints:  # A try that resumes from a checkpoint does not repeat the effects before it.
             content = (content, self.entry.checkpoint)
         digest = sha256(orjson.dumps(content, default=repr, option=orjson.OPT_SORT_KEYS)).hexdigest()[:24]
-        self._effects[digest] += 1
+        self._effects[digest] = self._effects.get(digest, 0) + 1
         step = step_digest(ContextInternals(ctx).idempotency_key, self.step.name)
         effect = f"{step}:{digest}:{self._effects[digest]}"
         shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
@@ -170,13 +171,18 @@ class StepTry:
             ResultInvalid: The value cannot be stored.
         """
         returns = self.step.returns
-        return self.entry._replace(
-            state=DONE,
+        draft = self.entry
+        return Entry(
+            draft.name,
+            draft.kind,
+            DONE,
             seq=self.journal.next_seq() if self.recorded is None else self.recorded.seq,
+            branch=draft.branch,
+            failures=draft.failures,
             result=returns.encode(returns.conform(value))[1],
+            error=draft.error,
             hidden_fields=hidden_fields_of(returns),
-            checkpoint=None,
-            due_at=None,
+            started_at=draft.started_at,
         )
 
     def failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> Expiry:
@@ -247,8 +253,9 @@ class StepTry:
             self.has_open_transaction = has_open_transaction([], in_thread=True)
 
 
-async def run_step(journal: Journal, step: Step) -> Any:
+async def run_step(journal: Journal, step: Step, guard: AwaitGuard) -> Any:
     """Return a step's recorded outcome, trying the step until it has one."""
+    guard.is_awaited = True
     branch = journal.enter(step.name)
     entry = journal.find(step.name, step.kind, branch)
     if entry is None:
@@ -359,7 +366,7 @@ async def _start(
 
 def _finish(current: StepTry) -> None:
     _stop_watchdog(current)
-    current.outcome = BranchOutcome()  # An error's traceback refers to the try.
+    current.outcome = _NO_OUTCOME  # An error's traceback refers to the try.
     current.journal.gate.step_finished()
 
 

@@ -231,6 +231,7 @@ def _check_open(run: Row) -> RunStateConflict | None:
 
 
 def _message_to_row(context: StoreContext, message: Message, run: Row | None, now: datetime) -> dict[str, Any]:
+    address: dict[str, Any]
     if run is not None:
         address = {"recipient_id": run["id"], "job": run["job"], "tenant": run["tenant"]}
         address |= {"run_key": None, "expires_at": None}
@@ -261,7 +262,7 @@ def _find_keys(
     query = select(messages.c.recipient_id, messages.c.key).where(
         among(messages.c.recipient_id, run_ids), among(messages.c.key, keys), messages.c.state != REJECTED
     )
-    return {(run_id, key) for run_id, key in connection.execute(context.dialect.read_latest(query))}
+    return {(row.recipient_id, row.key) for row in connection.execute(context.dialect.read_latest(query))}
 
 
 def _wake_recipients(

@@ -82,7 +82,7 @@ class JournalStore(Repository):
         """Return the state from which each run resumes."""
         ids = {"ids": list(run_ids)}
         entries = self._read_entries(connection, _ENTRIES, ids)
-        statuses = {row[0]: row[1:] for row in connection.execute(_STATUSES, ids)}
+        statuses: dict[str, Sequence[Any]] = {row[0]: row[1:] for row in connection.execute(_STATUSES, ids)}
         unchanged: dict[str, dict[str, list[str]]] = defaultdict(dict)
         if any(entry.state == PENDING and entry.kind == StepKind.WAIT for own in entries.values() for entry in own):
             for row in connection.execute(_REGISTERED, ids):
@@ -137,12 +137,12 @@ class JournalStore(Repository):
     def _save(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
         # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.
         latest = {(fence.run_id, entry.name): (fence, entry) for fence, entry in sorted(items, key=_version)}
-        rows = [self._entry_to_row(fence, entry) | {"owner": fence.owner} for fence, entry in latest.values()]
+        rows = [self._entry_to_row(fence, entry, owner=fence.owner) for fence, entry in latest.values()]
         saved = self._context.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
         return [(key := (fence.run_id, entry.name)) in saved and latest[key][0] == fence for fence, entry in items]
 
-    def _entry_to_row(self, fence: Fence, entry: Entry) -> dict[str, Any]:
-        row = entry._asdict() | {"run_id": fence.run_id, "attempt": fence.attempt}
+    def _entry_to_row(self, fence: Fence, entry: Entry, **extra: object) -> dict[str, Any]:
+        row = dict(zip(Entry._fields, entry, strict=True), run_id=fence.run_id, attempt=fence.attempt, **extra)
         if entry.other_run is not None:
             row["result"] = None  # The awaited run stores its own result, with its own encryption.
         cipher = self._context.cipher
@@ -157,7 +157,7 @@ class JournalStore(Repository):
         def work(connection: Connection) -> bool:
             if connection.execute(select(runs.c.id).where(*fence_conditions(fence))).first() is None:
                 return False
-            row = self._entry_to_row(fence, entry) | {"at": self._context.now(connection)}
+            row = self._entry_to_row(fence, entry, at=self._context.now(connection))
             try:
                 with connection.begin_nested():
                     connection.execute(insert(steps).values(row))
@@ -190,7 +190,7 @@ class JournalStore(Repository):
             adopt_messages(context, connection, keyed)
         # If this request is a repeat after a lost response, the wait must not receive a second message.
         names = {"ids": list(locked), "names": list({wait.entry.name for _, wait in owned})}
-        final = self._read_entries(connection, _FINAL_ENTRIES, names) if owned else {}
+        final: Mapping[str, list[Entry]] = self._read_entries(connection, _FINAL_ENTRIES, names) if owned else {}
         results: dict[tuple[Fence, str], Entry | Exception] = {}
         group = WaitGroup(context, connection, owned)
         changed: list[tuple[Fence, Entry]] = []

@@ -106,9 +106,14 @@ INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at,
 VALUES """
 END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
 
-_STEP_TYPES = dict.fromkeys(STEP_COLUMNS, "longtext") | {"run_id": "varchar(36)", "owner": "varchar(64)"}
-_STEP_TYPES |= {"name": "varchar(255)", "seq": "int", "failures": "int", "attempt": "int"}
-_STEP_TYPES |= dict.fromkeys(("due_at", "started_at"), "datetime(6)")
+_STEP_TYPES = {
+    **dict.fromkeys(STEP_COLUMNS, "longtext"),
+    **dict.fromkeys(("seq", "failures", "attempt"), "int"),
+    **dict.fromkeys(("due_at", "started_at"), "datetime(6)"),
+    "run_id": "varchar(36)",
+    "owner": "varchar(64)",
+    "name": "varchar(255)",
+}
 _STEP_FIELDS = ", ".join(f"{name} {kind} PATH '$.{name}'" for name, kind in _STEP_TYPES.items())
 _CAN_REPLACE_STEP = "actorjobs_steps.state = 'pending' AND actorjobs_steps.attempt <= d.attempt"
 # Each assignment sees the earlier ones, so `state`, on which the condition depends, comes last.
