@@ -140,7 +140,8 @@ class DurableContext(JobContext[C]):
                 await ctx.step(f"reserve {item.id}", reserve, item)
             ```
         """
-        return self._step(self._prepare(name, function, args, kwargs))
+        step = self._prepare(name, function, args, kwargs)
+        return run_step(self._journal, step, self._expect_await(step.name))
 
     def step_sync(self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
         """Run a step in the thread of a `def` handler. See `step`."""
@@ -177,7 +178,7 @@ class DurableContext(JobContext[C]):
         self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], kind: str = _STEP
     ) -> Step:
         name = self._qualify(name)
-        if not callable(cast("object", function)):
+        if not callable(function):
             discard(function)
             raise InvalidOption(
                 f"Expected a function for step {name!r}, got {describe(function)}. "
@@ -197,9 +198,6 @@ class DurableContext(JobContext[C]):
                 "Call the method that ends in _sync, such as ctx.step_sync() or ctx.sleep_sync()."
             )
         return AwaitGuard(self._journal, name)
-
-    def _step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        return run_step(self._journal, step, self._expect_await(step.name))
 
     def _step_sync(self, step: Step) -> Any:
         if step.name not in self._journal.entries and is_async(step.function):
@@ -818,12 +816,13 @@ class StepOptions:
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Run a step with these options. See `DurableContext.step`."""
         ctx = self._ctx
-        return ctx._step(ctx._prepare(name, function, args, kwargs)._replace(**self._options))
+        step = replace(ctx._prepare(name, function, args, kwargs), **self._options)
+        return run_step(ctx._journal, step, ctx._expect_await(step.name))
 
     def step_sync(self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
         """Run a step with these options from a `def` handler. See `DurableContext.step`."""
         ctx = self._ctx
-        return cast("T", ctx._step_sync(ctx._prepare(name, function, args, kwargs)._replace(**self._options)))
+        return cast("T", ctx._step_sync(replace(ctx._prepare(name, function, args, kwargs), **self._options)))
 
 
 class BranchGroup:

@@ -55,7 +55,7 @@ class Gate:
 
     def check(self) -> None:
         """Raise an exception that unwinds the handler, unless the gate is open."""
-        if not self.is_open:
+        if self.fault is not None or self.is_interrupted:
             self.stop()
 
     def stop(self) -> NoReturn:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from actorjobs import _codec as codec
@@ -396,7 +397,8 @@ class Journal:
             self.skipped = None  # The error may have discarded it, for example among the arguments of `gather`.
         elif self.skipped is not None:
             self._refuse_skipped()
-        branch.is_handling_error = handled is not None or bool(branch.parent and branch.parent.is_handling_error)
+        parent = branch.parent
+        branch.is_handling_error = handled is not None or (parent is not None and parent.is_handling_error)
         return branch
 
     def _refuse_skipped(self) -> NoReturn:
@@ -487,9 +489,8 @@ class Journal:
     async def load(self) -> None:
         snapshot = await self.call(self.backend.load())
         try:
-            check_decrypted(
-                *(text for entry in snapshot.entries for text in (entry.result, entry.error, entry.checkpoint) if text)
-            )
+            for name in ("result", "error", "checkpoint"):
+                check_decrypted(*filter(None, map(attrgetter(name), snapshot.entries)))
         except EncryptionKeyMissing as error:
             self.gate.abort(error)
         self.entries = {entry.name: entry for entry in snapshot.entries}
@@ -497,7 +498,7 @@ class Journal:
         self.changed_at = snapshot.changed_at
         # The death of a child process is recorded as a failure, but it cuts off steps too.
         self._was_interrupted = self.ctx.attempt > 1 and (snapshot.was_interrupted or self.backend.is_isolated)
-        self._seq = max([self._seq, *(entry.seq for entry in snapshot.entries)])
+        self._seq = max([self._seq, *map(attrgetter("seq"), snapshot.entries)])
         self._is_cancel_requested |= snapshot.is_cancel_requested
 
     async def save(self, entry: Entry) -> None:

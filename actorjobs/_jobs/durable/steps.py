@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from inspect import isawaitable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import anyio.to_thread
 import orjson
@@ -67,7 +67,8 @@ PERMANENT_ERRORS = (
 _NO_OUTCOME = BranchOutcome()
 
 
-class Step(NamedTuple):
+@dataclass(slots=True)
+class Step:
     """A call of `ctx.step`. `retry` and `timeout` override the run's defaults."""
 
     name: str

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction, isfunction
+from types import FunctionType, NoneType
 from typing import Any, Self, get_origin, get_type_hints
 
 import orjson
@@ -81,6 +82,8 @@ def is_async(work: Callable[..., Any]) -> bool:
 
 def return_codec(work: Callable[..., Any]) -> codec.TypeCodec:
     """Return the codec for a function's return type."""
+    if type(work) is FunctionType and "<" not in work.__qualname__:  # Every replayed step comes through here.
+        return _cached_return_codec(work, NoneType)
     work = _unwrap_partial(work)
     function = getattr(work, "__func__", work)
     owner = getattr(work, "__self__", None)

@@ -118,7 +118,7 @@ def check_text(value: object, name: str, max_length: int) -> str:
         raise InvalidOption(f"Expected {name} to be a string, got {describe(value)}.")
     if not 1 <= len(value) <= max_length:
         raise InvalidOption(f"Expected {name} to have 1 to {max_length} characters, got {len(value)}.")
-    if _UNPRINTABLE.search(value):
+    if not value.isprintable() and _UNPRINTABLE.search(value):
         raise InvalidOption(f"Expected {name} to contain no control characters, line separators, or lone surrogates.")
     return value
 

@@ -97,8 +97,8 @@ class JournalStore(Repository):
         cipher = self._context.cipher
         entries = defaultdict[str, list[Entry]](list)
         awaited: set[str] = set()
-        for row in connection.execute(query, parameters):
-            run_id, entry = row[0], Entry._make(row[1:])
+        for run_id, *values in connection.execute(query, parameters).all():
+            entry = Entry._make(values)
             if cipher.keys is not None:
                 plain: dict[str, Any] = {name: cipher.decrypt(run_id, getattr(entry, name)) for name in _ENCRYPTED}
                 entry = entry._replace(**plain)
