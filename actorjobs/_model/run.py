@@ -466,7 +466,8 @@ class Envelope(BaseModel):
             `return` if that run has a journal, and `new` otherwise.
         tags: Labels for searching and filtering.
         meta: Application metadata, as a JSON object.
-        script: The import path of the handler, as `module:qualname`.
+        script: The current import path of the handler, as `module:qualname`. It is
+            `None` if neither this process nor a recent worker has registered the job.
         partition_key: The run's partition, derived from the job's limits on acceptance.
     """
 

@@ -15,11 +15,12 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import attempts, dependencies, events, messages, runs, steps, waits
+from actorjobs._store.scripts import ScriptResolver
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
 from actorjobs._store.sql.new_rows import NewRun, may_be_id
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, row_to_attempt, row_to_run
+from actorjobs._store.sql.rows import RUN_COLUMNS, Row, first_success_row, is_first_success, row_to_attempt, row_to_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 
@@ -61,6 +62,7 @@ class StoreContext:
         """See `Dialect.add_runs`."""
         self.partitions = Partitions({}, {})
         """The limits that this process applies."""
+        self.scripts = ScriptResolver(namespace)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
 
@@ -109,7 +111,15 @@ class StoreContext:
             query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
             for row in self.fetch_all(connection, query):
                 attempts_by_run.setdefault(row["run_id"], []).append(row_to_attempt(row, None))
-        return [row_to_run(row, attempts_by_run.get(row["id"], ())) for row in rows]
+        scripts = {job: self.scripts.resolve(connection, job) for job in {row["job"] for row in rows}}
+        return [row_to_run(row, attempts_by_run.get(row["id"], ()), scripts[row["job"]]) for row in rows]
+
+    def fetch_attempt_rows(self, connection: Connection, run: Row) -> Sequence[Row]:
+        """Return the finished attempts of a run in order, as rows of `attempts`."""
+        if is_first_success(run):
+            return [first_success_row(run)]
+        query = select(attempts).where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
+        return self.fetch_all(connection, query)
 
     def fetch_run_row(self, connection: Connection, run_id: str, *, lock: bool = False) -> Row:
         """Fetch the row of a run.
@@ -124,6 +134,15 @@ class StoreContext:
         if row is None:
             raise self.not_found(run_id)
         return row
+
+    def fetch_run(self, connection: Connection, run_id: str) -> tuple[Run, Row]:
+        """Fetch a run without its errors, and its row.
+
+        Raises:
+            RunNotFound: The run does not exist in this namespace.
+        """
+        row = self.fetch_run_row(connection, run_id)
+        return row_to_run(row, script=self.scripts.resolve(connection, row["job"])), row
 
     def _add_encrypted(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False

@@ -107,6 +107,7 @@ class Store:
         self.audit = AuditStore(context, user_transactions)
         self.operations = OperationStore(context)
         self.sessions = SessionStore(context)
+        self.scripts = context.scripts
         self.has_notifications = context.dialect.has_notifications
         """Whether `notify` reaches other processes."""
         self._context = context

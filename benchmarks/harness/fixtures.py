@@ -26,8 +26,8 @@ FROM {numbers}
 """
 ATTEMPTS = """
 INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, error)
-SELECT {id}, 1, 'succeeded', 'succeeded', {at}, {at}, 'worker',
-  CASE WHEN n % 100 = 3 THEN '{{"name":"ValueError","message":"no"}}' END FROM {numbers} WHERE n < :waiting_from
+SELECT {id}, 1, 'failed', 'dead_lettered', {at}, {at}, 'worker', '{{"name":"ValueError","message":"no"}}'
+FROM {numbers} WHERE n < :waiting_from AND n % 100 = 3
 """
 DIALECTS = {
     "sqlite": {

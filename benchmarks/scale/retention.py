@@ -11,7 +11,7 @@ from sqlalchemy import text
 
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
-from actorjobs._store.schema.tables import LISTED_SQL
+from actorjobs._store.schema.tables import ENDED_SQL
 from actorjobs._support.clock import SystemClock
 from actorjobs._worker.maintenance.retention import PURGE_LIMIT
 from benchmarks.harness.fixtures import CHUNK, add
@@ -23,7 +23,7 @@ from benchmarks.systems import System
 
 RETENTION_SETTINGS = {"ACTORJOBS_KEEP_SUCCEEDED": "3600"}
 """A retention period that all runs from before the drain have exceeded."""
-_OLD = f"SELECT count(*) FROM actorjobs_runs WHERE {LISTED_SQL} AND state = 'succeeded'"
+_OLD = f"SELECT count(*) FROM actorjobs_runs WHERE {ENDED_SQL} AND state = 'succeeded'"
 _BYTES = (
     "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname IN ('actorjobs_runs', 'actorjobs_attempts')"
 )

@@ -18,7 +18,7 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from actorjobs._brokers.rabbitmq.declaration import exists
 from actorjobs._brokers.rabbitmq.topology import BrokerQueue
-from actorjobs._store.schema.tables import attempts, metadata
+from actorjobs._store.schema.tables import metadata, runs
 from tests.cli.conftest import Shell
 from tests.support.ports import free_port
 from tests.support.waiting import becomes, until
@@ -58,10 +58,10 @@ async def neighbor(shell: Shell, postgres_url: str, rabbitmq_server: str) -> Asy
             await channel.queue_delete(queue)
 
 
-async def count_attempts(runtime: aj.Runtime) -> int:
-    """Count the attempts of all namespaces."""
+async def count_attempted(runtime: aj.Runtime) -> int:
+    """Count the runs of all namespaces that have finished an attempt."""
     async with runtime.store.engine.connect() as connection:
-        return await connection.scalar(select(func.count()).select_from(attempts)) or 0
+        return await connection.scalar(select(func.count()).where(runs.c.attempted_at.is_not(None))) or 0
 
 
 async def assert_only_the_neighbor_remains(neighbor: aj.Runtime, broker_url: str, output: str) -> None:
@@ -77,7 +77,7 @@ async def assert_only_the_neighbor_remains(neighbor: aj.Runtime, broker_url: str
             if "namespace" in table.c:
                 assert namespace not in set(await database.scalars(select(table.c.namespace).distinct())), table
     [run] = (await neighbor.runs.list()).runs
-    assert await count_attempts(neighbor) == len(await neighbor.runs.attempts(run.id)) == 1
+    assert await count_attempted(neighbor) == len(await neighbor.runs.attempts(run.id)) == 1
 
 
 @pytest.mark.skipif(program() is None and os.environ.get("CI") != "true", reason="rotel is not installed.")
@@ -109,7 +109,7 @@ async def test_an_interrupted_demo_cleans_up(
     shell: Shell, neighbor: aj.Runtime, rabbitmq_server: str, number: signal.Signals
 ) -> None:
     async def has_started() -> bool:
-        return await count_attempts(neighbor) > 1
+        return await count_attempted(neighbor) > 1
 
     demo = shell.start("demo", "--rabbitmq")
     await becomes(has_started)

@@ -318,7 +318,6 @@ async def test_special_characters_round_trip(store: Store) -> None:
         meta={"m": SPECIAL_CHARACTERS},
         tenant=SPECIAL_CHARACTERS,
         tags=(SPECIAL_CHARACTERS,),
-        script=SPECIAL_CHARACTERS,
     )
     await accepted(store, sent)
     [claim] = await take(store)
@@ -330,7 +329,7 @@ async def test_special_characters_round_trip(store: Store) -> None:
         {"m": SPECIAL_CHARACTERS},
         SPECIAL_CHARACTERS,
     )
-    assert (run.tags, run.script) == ((SPECIAL_CHARACTERS,), SPECIAL_CHARACTERS)
+    assert run.tags == (SPECIAL_CHARACTERS,)
     other = await brought_to(store, RunState.QUEUED)
     assert (await store.runs.cancel(other.id, SPECIAL_CHARACTERS, None)).reason == SPECIAL_CHARACTERS
 

@@ -137,3 +137,11 @@ async def test_sqlite_uses_index_for_rare_states(stores: Stores, sqlite_url: str
             assert not [step for step in steps if step.startswith("SCAN actorjobs_runs") and "INDEX" not in step], steps
             if "state IN ('" in statement or "state = '" in statement:
                 assert not [step for step in steps if "sqlite_autoindex" in step], (statement, steps)
+
+
+async def test_few_succeeded_runs_are_found_behind_a_backlog(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "SCAN_SECONDS", 0.0)
+    succeeded = await brought_to(store, RunState.SUCCEEDED)
+    await store.dispatches.insert([envelope() for _ in range(20)])
+    page = await store.runs.list(RunFilter(state=(RunState.SUCCEEDED,)), limit=2)
+    assert ([run.id for run in page], page.cursor) == ([succeeded.id], None)

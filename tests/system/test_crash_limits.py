@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import select
 
 import actorjobs as aj
-from actorjobs._store.schema.tables import attempts
+from actorjobs._store.schema.tables import attempts, runs
 from tests.system.apps import crash_app
 from tests.system.support.fleet import choose_seed
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, wait_until_finished
@@ -71,7 +71,8 @@ async def max_rate_excess(runtime: aj.Runtime, began: datetime) -> float:
     second can exceed the rate.
     """
     async with runtime.store.engine.connect() as connection:
-        rows = (await connection.execute(select(attempts.c.started_at))).all()
+        first_successes = select(runs.c.attempted_at).where(runs.c.attempt == 1, runs.c.state == "succeeded")
+        rows = (await connection.execute(select(attempts.c.started_at).union_all(first_successes))).all()
     starts = sorted((row.started_at - began).total_seconds() for row in rows)
     return max(count - crash_app.PER_SECOND * (at + 1) for count, at in enumerate(starts, 1))
 

@@ -20,19 +20,19 @@ async def dedicated_postgres_url(postgres_server: str) -> AsyncIterator[str]:
     await drop_database(postgres_server, url)
 
 
-async def _set_attempts_writable(url: str, *, writable: bool) -> None:
+async def _set_results_writable(url: str, *, writable: bool) -> None:
     """Simulate a revoked privilege with a trigger, because the test user owns the table."""
     connection: Any = await asyncpg.connect(url)
     try:
         if writable:
-            await connection.execute("DROP TRIGGER IF EXISTS deny_insert ON actorjobs_attempts")
+            await connection.execute("DROP TRIGGER IF EXISTS deny_settle ON actorjobs_runs")
             return
         await connection.execute(
             "CREATE OR REPLACE FUNCTION deny() RETURNS trigger LANGUAGE plpgsql AS "
             "$$ BEGIN RAISE EXCEPTION 'permission denied' USING ERRCODE = '42501'; END $$"
         )
         await connection.execute(
-            "CREATE TRIGGER deny_insert BEFORE INSERT ON actorjobs_attempts FOR EACH ROW EXECUTE FUNCTION deny()"
+            "CREATE TRIGGER deny_settle BEFORE UPDATE OF result ON actorjobs_runs FOR EACH ROW EXECUTE FUNCTION deny()"
         )
     finally:
         await connection.close()
@@ -55,14 +55,14 @@ async def test_settlement_waits_for_restored_privileges_until_shutdown(
     async with runtime:
         run = await waits.dispatch()
         await started.wait()
-        await _set_attempts_writable(dedicated_postgres_url, writable=False)
+        await _set_results_writable(dedicated_postgres_url, writable=False)
         may_finish.set()
         while "permission denied" not in str(runtime.health):
             await asyncio.sleep(0.01)
         if restored:
-            await _set_attempts_writable(dedicated_postgres_url, writable=True)
+            await _set_results_writable(dedicated_postgres_url, writable=True)
             assert await run.result(timeout=60) == "done"
-    await _set_attempts_writable(dedicated_postgres_url, writable=True)
+    await _set_results_writable(dedicated_postgres_url, writable=True)
     if not restored:
         async with runtime:
             assert await run.result(timeout=60) == "done"

@@ -29,7 +29,6 @@ from actorjobs._store.schema.tables import (
     RUNNING_SQL,
     WAITING_SQL,
     as_indexed,
-    attempts,
     audit_log,
     dependencies,
     events,
@@ -38,7 +37,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history
-from actorjobs._store.search.pagination import ID_BATCH_SIZE, Scan, check_cursor
+from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor
 from actorjobs._store.sql.new_rows import may_be_id
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
@@ -47,7 +46,6 @@ from actorjobs._store.sql.rows import (
     from_json,
     row_to_attempt,
     row_to_envelope,
-    row_to_run,
     row_to_summary,
     sanitize_row,
 )
@@ -246,18 +244,19 @@ class RunStore(Repository):
     @reads
     def with_attempts(self, connection: Connection, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return the run and its attempts."""
-        run = row_to_run(self._context.fetch_run_row(connection, run_id))
+        context = self._context
+        run, run_row = context.fetch_run(connection, run_id)
         if not run.attempt:
             return run, []
-        ended = [row_to_attempt(row, run.trace_id) for row in _attempt_rows(self._context, connection, run_id)]
+        ended = [row_to_attempt(row, run.trace_id) for row in context.fetch_attempt_rows(connection, run_row)]
         return run, [*ended, current_attempt(run)] if run.state is RunState.RUNNING else ended
 
     @reads
     def history(self, connection: Connection, run_id: str) -> Sequence[HistoryEntry]:
         """Return the run's history in chronological order."""
         event_query = select(events).where(events.c.run_id == run_id).order_by(events.c.id)
-        run = row_to_run(self._context.fetch_run_row(connection, run_id))
-        ended = _attempt_rows(self._context, connection, run_id)
+        run, row = self._context.fetch_run(connection, run_id)
+        ended = self._context.fetch_attempt_rows(connection, row)
         return build_history(run, ended, connection.execute(event_query).mappings().all())
 
     @reads
@@ -477,18 +476,18 @@ def _may_be_deleted(row: Row) -> bool:
     return row["state"] != RunState.RUNNING or bool(sanitize_row(runs, row)[1])
 
 
-def _attempt_rows(context: StoreContext, connection: Connection, run_id: str) -> Sequence[Row]:
-    query = select(attempts).where(attempts.c.run_id == run_id).order_by(attempts.c.number)
-    return context.fetch_all(connection, query)
-
-
 def _split_by_index(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
     """Split a count into conditions that can each use an index, where that helps."""
     states = where.state or tuple(RunState)
     is_by_state = where == RunFilter(state=where.state)
     if where.batch is not None or (RunState.SUCCEEDED in states and not is_by_state):
         return [()]
-    parts = ((WAITING, WAITING_SQL), ({RunState.RUNNING}, RUNNING_SQL), (TERMINAL, LISTED_SQL))
+    parts = (
+        (WAITING, WAITING_SQL),
+        ({RunState.RUNNING}, RUNNING_SQL),
+        (TERMINAL - {RunState.SUCCEEDED}, LISTED_SQL),
+        *(({RunState.SUCCEEDED}, condition) for condition in SUCCEEDED_INDEXES),
+    )
     return [
         (as_indexed(condition), runs.c.state.in_([state.value for state in part.intersection(states)]))
         for part, condition in parts

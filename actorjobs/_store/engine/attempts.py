@@ -11,14 +11,14 @@ from sqlalchemy import Connection, literal, or_, select, update
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Fence, Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, attempts, runs, workers
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
-from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, row_to_claim, sanitize_row
+from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, row_to_claim, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable, ValueRejected
 
@@ -284,10 +284,13 @@ def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> di
 
     A settlement is already recorded if its commit succeeded but the response was lost.
     """
-    rows = connection.execute(
-        select(attempts).where(attempts.c.run_id.in_([settlement.fence.run_id for settlement in rejected]))
-    )
-    return {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
+    ids = [settlement.fence.run_id for settlement in rejected]
+    rows = connection.execute(select(attempts).where(attempts.c.run_id.in_(ids)))
+    recorded = {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
+    query = select(runs.c.id, runs.c.attempt, runs.c.state, runs.c.claimed_by).where(runs.c.id.in_(ids))
+    for run in filter(is_first_success, connection.execute(query).mappings()):
+        recorded[run["id"], 1, run["claimed_by"], Outcome.SUCCEEDED.value] = RunState.SUCCEEDED
+    return recorded
 
 
 def _outcome_key(settlement: Settlement) -> _OutcomeKey:

@@ -3,9 +3,9 @@
 Until the first release, the only migration creates the tables from this module.
 
 A run's row holds its dispatch options, current state, and latest result. An attempt's
-row is written once, when the attempt finishes. Ordinary state transitions have no rows
-of their own. `actorjobs_events` records only what the other tables cannot show, such as
-who canceled, reopened, or rescheduled a run.
+row is written once, when the attempt finishes, unless it is a first success. Ordinary
+state transitions have no rows of their own. `actorjobs_events` records only what the
+other tables cannot show, such as who canceled, reopened, or rescheduled a run.
 """
 
 from __future__ import annotations
@@ -79,7 +79,15 @@ KEEPS_REASON_SQL = "(cancel_requested_at IS NOT NULL AND {state} NOT IN ('succee
 # repeats its condition verbatim.
 WAITING_SQL = "state IN ('scheduled', 'queued', 'retrying')"
 RUNNING_SQL = "state = 'running'"
-LISTED_SQL = "state NOT IN ('queued', 'running')"
+LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
+ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
+IN_BATCH_SQL = "batch IS NOT NULL"
+
+FIRST_SUCCESS_SQL = "({attempt} = 1 AND {state} = 'succeeded')"
+"""The condition that an attempt is recorded in the run's own row.
+
+Most runs succeed at once, and the row of a succeeded run never changes its attempt.
+"""
 
 RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2"
 """The condition that worker `w` is alive and its event loop is responsive."""
@@ -127,7 +135,6 @@ runs = Table(
     Column("retention", Double),
     Column("tags", JsonText),
     Column("meta", JsonText),
-    Column("script", LongText),
     Column("traceparent", ShortText(64)),
     Column("tracestate", LongText),
     Column("baggage", LongText),
@@ -167,6 +174,10 @@ runs = Table(
     Column("continued_at", UtcDateTime),
     Column("reason", LongText),
     Column("error_group", ShortText(16)),
+    # These three are set only by a first success, which has no row in `attempts`.
+    Column("actor", ShortText(160)),
+    Column("span_id", ShortText(16)),
+    Column("trace_id", ShortText(32)),
     Column("result", JsonText),
 )
 
@@ -183,8 +194,8 @@ def _add_partial_index(
     Index(name, *(runs.c[column] for column in columns), unique=unique, info=info)
 
 
-# Every run passes through four of these indexes: due, owned, ended, and listed. The
-# other indexes cover only runs that use a feature or need special handling.
+# Every run passes through three of these indexes: due, owned, and ended. The other
+# indexes cover only runs that use a feature or need special handling.
 _add_partial_index(
     "actorjobs_runs_due",
     *("namespace", "queue", "partition_key", "priority", "available_at"),
@@ -208,7 +219,7 @@ _add_partial_index(
 _add_partial_index(
     "actorjobs_runs_ended",
     *("namespace", "retention", "state", "finished_at"),
-    where="finished_at IS NOT NULL AND batch IS NULL",
+    where=ENDED_SQL,
     fallback=("namespace", "batch", "retention", "state", "finished_at"),
 )
 _add_partial_index("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
@@ -217,7 +228,7 @@ _add_partial_index("actorjobs_runs_parent", "parent", "id", where="parent IS NOT
 Index(
     "actorjobs_runs_batch",
     *(runs.c.batch, runs.c.state, runs.c.id.desc()),
-    info={"where": "batch IS NOT NULL", "fallback": ("batch", "state", "id")},
+    info={"where": IN_BATCH_SQL, "fallback": ("batch", "state", "id")},
 )
 _add_partial_index(
     "actorjobs_runs_key",

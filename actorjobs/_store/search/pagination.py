@@ -2,8 +2,8 @@
 
 Each window is a short transaction, so no query reads a million runs. Where possible, an
 index narrows the scan. A search for a rare state takes its windows from the index on
-state. If few runs are waiting or running, a search for those states examines only their
-IDs.
+state. If few runs are in the states that this index omits, a search for those states
+examines only their IDs.
 """
 
 from __future__ import annotations
@@ -15,13 +15,21 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Select, false, func, select, true, union_all
+from sqlalchemy import ColumnElement, Connection, Select, and_, false, func, select, true, union_all
 
-from actorjobs._model.lifecycle import WAITING
+from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import RunCounts, RunPage
-from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs._store.schema.tables import (
+    ENDED_SQL,
+    IN_BATCH_SQL,
+    LISTED_SQL,
+    RUNNING_SQL,
+    WAITING_SQL,
+    as_indexed,
+    runs,
+)
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import build_condition
 from actorjobs.errors import InvalidOption, ValueRejected
@@ -38,13 +46,14 @@ ID_BATCH_SIZE = 500
 COUNTED_COLUMNS = ("state", "queue", "job", "tenant")
 """The columns that `RunCounts` is grouped by."""
 
-UNFINISHED = frozenset({RunState.SCHEDULED, RunState.QUEUED, RunState.RETRYING, RunState.RUNNING})
-LISTED = frozenset(RunState) - {RunState.QUEUED, RunState.RUNNING}
+LISTED = frozenset(RunState) - {RunState.QUEUED, RunState.RUNNING, RunState.SUCCEEDED}
 """The states covered by the index on state and ID.
 
-Covering the short-lived queued and running states would cost two more index entries per
-run.
+Every run passes through the others, so covering them would cost three more entries per
+run. Succeeded runs are also so common that a scan of the primary key finds them quickly.
 """
+SUCCEEDED_INDEXES = (ENDED_SQL, IN_BATCH_SQL)
+"""The conditions of two indexes that together cover all succeeded runs."""
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -122,21 +131,21 @@ class Scan:
         started = time.monotonic()
         size = FIRST_WINDOW if not self._index_conditions() else FIRST_INDEXED_WINDOW
         timeout = SCAN_SECONDS if seconds is None else seconds
-        unfinished_ids = await self._load_unfinished_ids()
+        few_ids = await self._load_few_ids()
         while True:
             window_started = time.monotonic()
             try:
-                if unfinished_ids is None:
+                if few_ids is None:
                     results, cursor = await self._read_window(read, cursor, size, remaining())
                 else:
-                    results = await self._read_ids(read, unfinished_ids, cursor, remaining())
+                    results = await self._read_ids(read, few_ids, cursor, remaining())
                     cursor = None
             except ValueRejected:
                 # A payload condition hit a row that is not valid JSON. Halve the window
                 # until the row is isolated, then skip it.
-                if unfinished_ids is None and size == 1 and (cursor := await self._next_id(cursor)) is None:
+                if few_ids is None and size == 1 and (cursor := await self._next_id(cursor)) is None:
                     return None
-                unfinished_ids = None
+                few_ids = None
                 size = max(size // 2, 1)
                 continue
             keep(results)
@@ -208,7 +217,7 @@ class Scan:
             return (runs.c.parent == where.parent,)
         if where.idempotency_key is not None:
             return (in_namespace, runs.c.idempotency_key == where.idempotency_key)
-        if not LISTED.issuperset(where.state or RunState) or (len(values) > 1 and RunState.SUCCEEDED in values):
+        if not LISTED.issuperset(where.state or RunState):
             return ()
         errors = () if where.error is None else (runs.c.error_group.in_(where.error),)
         return (in_namespace, as_indexed(LISTED_SQL), states, *errors)
@@ -218,28 +227,34 @@ class Scan:
             return true()
         return runs.c.id > run_id if self._oldest_first else runs.c.id < run_id
 
-    async def _load_unfinished_ids(self) -> Sequence[str] | None:
-        """Return the IDs of the waiting or running runs that the filter selects.
+    async def _load_few_ids(self) -> Sequence[str] | None:
+        """Return the IDs of all runs that may be in the filter's states.
 
         Return `None` if there are too many, or if this shortcut does not apply.
         """
         states = self._where.state
-        if states is None or not UNFINISHED.issuperset(states) or self._index_conditions():
+        if states is None or self._index_conditions():
             return None
-        conditions = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
+        conditions: list[Any] = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
         conditions += [as_indexed(WAITING_SQL)] if WAITING.intersection(states) else []
+        for state in TERMINAL.intersection(states):
+            indexes = SUCCEEDED_INDEXES if state is RunState.SUCCEEDED else (LISTED_SQL,)
+            conditions += [and_(as_indexed(index), runs.c.state == state.value) for index in indexes]
         scope = [runs.c.namespace == self._context.namespace]
-        scope += [] if self._where.queue is None else [runs.c.queue == self._where.queue]
+        if self._where.queue is not None and TERMINAL.isdisjoint(states):  # The other indexes lack the queue.
+            scope.append(runs.c.queue == self._where.queue)
 
         def work(connection: Connection) -> list[str]:
             ids: list[str] = []
             for condition in conditions:
                 query = select(runs.c.id).where(*scope, condition).limit(FEW + 1)
                 ids += connection.execute(query).scalars()
+                if len(ids) > FEW:
+                    break
             return ids
 
         ids = await self._context.requests.read(work)
-        return sorted(ids, reverse=not self._oldest_first) if len(ids) <= FEW else None
+        return sorted(set(ids), reverse=not self._oldest_first) if len(ids) <= FEW else None
 
     async def _read_ids(self, read: Read[T], ids: Sequence[str], after: str | None, remaining: int) -> Sequence[T]:
         """Read the results for these IDs, which must already be sorted."""

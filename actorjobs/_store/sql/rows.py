@@ -211,6 +211,29 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
     return row
 
 
+NO_FIRST_SUCCESS: Mapping[str, None] = dict.fromkeys(("actor", "span_id", "trace_id"))
+"""The values in a run's row if its attempts have rows of their own."""
+
+
+def is_first_success(row: Row) -> bool:
+    """Evaluate `FIRST_SUCCESS_SQL` for a run's row or a `settled_row`."""
+    return bool(row["attempt"] == 1 and row["state"] == "succeeded")
+
+
+def first_success_row(run: Row) -> Row:
+    """Build the row of `attempts` that a run's first success would have had."""
+    return {name: run[name] for name in NO_FIRST_SUCCESS} | {
+        "run_id": run["id"],
+        "number": 1,
+        "outcome": Outcome.SUCCEEDED.value,
+        "next_state": RunState.SUCCEEDED.value,
+        "started_at": run["attempted_at"],
+        "ended_at": run["finished_at"],
+        "worker": run["claimed_by"],
+        "error": None,
+    }
+
+
 STEP_COLUMNS = (*Entry._fields, "attempt")
 """The columns of a journal entry that an attempt supplies, besides `run_id`."""
 UPSERT_STEP_SQL = f"""ON CONFLICT (run_id, name) DO UPDATE
@@ -235,7 +258,7 @@ class ProgressRow(TypedDict):
 
 # --- runs ------------------------------------------------------------------------------------------------------------
 
-_RUN_FIELDS = {field.name for field in fields(Run)}
+_RUN_FIELDS = {field.name for field in fields(Run)} - NO_FIRST_SUCCESS.keys()
 _JSON_TYPES = {"payload": object, "result": object, "tags": list}
 RUN_COLUMNS = [sys.intern(f"{column.name}") for column in runs.c]
 """The column names of the runs table, as interned strings.
@@ -253,7 +276,7 @@ _FINISHED_AT_FIELDS = {
 }
 
 
-def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = ()) -> Run:
+def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str | None = None) -> Run:
     """Build a run from its row and its finished attempts.
 
     Invalid values are reported in `Run.corruption`.
@@ -280,6 +303,7 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = ()) -> Run:
     return Run(
         **values,
         errors=tuple([attempt.error for attempt in finished_attempts if attempt.error is not None]),
+        script=script,
         trace_id=parse_trace_id(row["traceparent"]),
         limits=parse_limit_keys(row["partition_key"]),
         corruption="; ".join(corruption) or None,

@@ -22,7 +22,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._store.sql.rows import Row, read_json_column, read_names, row_to_run, sanitize_row
+from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import BATCH_SIZE
 from actorjobs._store.workflows.successors import find_current_holder
@@ -111,15 +111,11 @@ class Inbox(Repository):
         Raises:
             RunNotFound: The run does not exist.
         """
-        return row_to_run(
-            await self._user_transactions.run(tx, lambda connection: self._context.fetch_run_row(connection, run_id))
-        )
+        return await self._user_transactions.run(tx, lambda connection: self._context.fetch_run(connection, run_id)[0])
 
     def get_run_sync(self, run_id: str, tx: Transaction) -> Run:
         """Fetch a run like `get_run_in`, but synchronously in the caller's thread."""
-        return row_to_run(
-            self._user_transactions.run_sync(tx, lambda connection: self._context.fetch_run_row(connection, run_id))
-        )
+        return self._user_transactions.run_sync(tx, lambda connection: self._context.fetch_run(connection, run_id)[0])
 
     @reads
     def find_by_key(self, connection: Connection, address: RunKey, aliases: Sequence[str]) -> str | None:

@@ -280,7 +280,6 @@ class Accepting(StoreFixtures):
             idempotency_key="key",
             tags=("a", "b"),
             meta={"origin": {"page": 2}},
-            script="app.jobs:send",
         )
         await accepted(store, sent)
         run = await store.runs.get(sent.id)
@@ -316,7 +315,7 @@ class Accepting(StoreFixtures):
             claimed_by=None,
             cancel_requested_at=None,
             reason=None,
-            script="app.jobs:send",
+            script=None,
             unique_digest=None,
             uniqueness_config=None,
             idempotency_key="key",
@@ -330,7 +329,7 @@ class Accepting(StoreFixtures):
 
     @pytest.mark.core
     async def test_any_text_is_stored_unchanged(self, store: Store) -> None:
-        texts = dict.fromkeys(("job", "queue", "tenant", "idempotency_key", "script"), NASTY[:100])
+        texts = dict.fromkeys(("job", "queue", "tenant", "idempotency_key"), NASTY[:100])
         sent = envelope(**texts, payload=[NASTY], constructor_args={NASTY: NASTY}, tags=(NASTY,), meta={NASTY: NASTY})
         await accepted(store, sent)
         run = await store.runs.get(sent.id)

@@ -514,7 +514,6 @@ class Reading(StoreFixtures):
             idempotency_key="key",
             tags=("a", "b"),
             meta={"page": 2},
-            script="app.jobs:send",
         )
         await accepted(store, original)
         replay = await store.runs.envelope(original.id)

@@ -8,11 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from sqlalchemy import select
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import POISON_THRESHOLD, RESCUE_BACKOFF_SECONDS
 from actorjobs._model.run import Attempt, ErrorInfo, Outcome, Run, RunFilter, RunState
 from actorjobs._store import Store
+from actorjobs._store.schema.tables import attempts
 from actorjobs._support.clock import Clock
 from tests.store.conformance.support import (
     NASTY,
@@ -186,6 +188,22 @@ class Settling(StoreFixtures):
         await end(store, claim, Outcome.SNOOZED, trace_id=attempt_trace)
         await end(store, (await take(store, queue=claim.queue))[0])
         assert [attempt.trace_id for attempt in await store.runs.attempts(claim.run_id)] == [attempt_trace, run_trace]
+
+    @pytest.mark.core
+    async def test_only_a_first_success_needs_no_attempt_row(self, store: Store) -> None:
+        details = {"actor": "emails[3]", "span_id": "b7ad6b7169203331", "trace_id": "4bf92f3577b34da6a3ce929d0e0e4736"}
+        first = await taken(store)
+        retried = await taken(store)
+        await settle(store, ending(first, **details), ending(retried, Outcome.FAILED, **details))
+        await end(store, (await take(store, queue=retried.queue))[0], **details)
+        for claim, events in ((first, ["succeeded"]), (retried, ["failed", "started", "succeeded"])):
+            history = await store.runs.history(claim.run_id)
+            assert [entry.event for entry in history] == ["accepted", "started", *events]
+            for attempt in await store.runs.attempts(claim.run_id):
+                assert {name: getattr(attempt, name) for name in details} == details
+        query = select(attempts.c.run_id).where(attempts.c.run_id.in_([first.run_id, retried.run_id]))
+        stored = await store.attempts._context.database.read(lambda connection: connection.execute(query).all())
+        assert stored == [(retried.run_id,)] * 2
 
     # Fencing
 

@@ -28,7 +28,7 @@ from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
-from actorjobs._store.sql.rows import Row, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import NO_FIRST_SUCCESS, Row, is_first_success, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
 
@@ -156,9 +156,13 @@ class MysqlDialect(Dialect):
                 for row in chunk
                 if _complete_settlement(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)
             ]
+            ended = [row for row in settled if not is_first_success(row)]
+            if ended:
+                values = tuple(row[name] for row in ended for name in _ATTEMPT_FIELDS)
+                connection.exec_driver_sql(sql.END_ATTEMPT + ", ".join([sql.END_ATTEMPT_ROW] * len(ended)), values)
+            for row in ended:
+                row |= NO_FIRST_SUCCESS
             if settled:
-                values = tuple(row[name] for row in settled for name in _ATTEMPT_FIELDS)
-                connection.exec_driver_sql(sql.END_ATTEMPT + ", ".join([sql.END_ATTEMPT_ROW] * len(settled)), values)
                 connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(),))
         return [row["state"] and RunState(row["state"]) for row in rows]
 

@@ -144,10 +144,11 @@ UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     lost_attempts int PATH '$.lost_attempts', result longtext PATH '$.result', reason longtext PATH '$.reason',
     attempted_at datetime(6) PATH '$.attempted_at', available_at datetime(6) PATH '$.available_at',
     ended_at datetime(6) PATH '$.ended_at', is_finished int PATH '$.is_finished',
+    actor varchar(160) PATH '$.actor', span_id varchar(16) PATH '$.span_id', trace_id varchar(32) PATH '$.trace_id',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = d.run_id
 SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
-  r.result = d.result,
+  r.result = d.result, r.actor = d.actor, r.span_id = d.span_id, r.trace_id = d.trace_id,
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}

@@ -38,6 +38,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
+    FIRST_SUCCESS_SQL,
     FRESH_SECONDS,
     KEEPS_REASON_SQL,
     RESPONSIVE_SQL,
@@ -211,6 +212,8 @@ FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
 WHERE NOT {_IS_PAUSED}
 """
 
+_IS_FIRST_SUCCESS = FIRST_SUCCESS_SQL.format(attempt="l.attempt", state="l.state")
+
 # Rows are found and locked by ID alone. With more conditions, the planner picks another
 # index until the table has statistics. The fencing token is checked on the locked rows,
 # and later clauses use only the rows that pass. The outer join and its flag also guide
@@ -233,6 +236,8 @@ settled AS (
   UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
     failures = l.failures, lost_attempts = l.lost_attempts, result = l.result, error_group = l.error_group,
     reason = CASE WHEN l.is_canceled OR {KEEPS_REASON_SQL.format(state="l.state")} THEN u.reason ELSE l.reason END,
+    actor = CASE WHEN {_IS_FIRST_SUCCESS} THEN l.actor END, span_id = CASE WHEN {_IS_FIRST_SUCCESS} THEN l.span_id END,
+    trace_id = CASE WHEN {_IS_FIRST_SUCCESS} THEN l.trace_id END,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
@@ -248,7 +253,8 @@ settled AS (
 ended AS (
   INSERT INTO actorjobs_attempts
     (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id)
-  SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled)
+  SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled
+  WHERE NOT {FIRST_SUCCESS_SQL.format(attempt="attempt", state="state")})
 SELECT id, attempt, owner, state FROM settled
 """
 

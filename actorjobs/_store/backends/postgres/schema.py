@@ -11,6 +11,17 @@ from sqlalchemy.types import TypeEngine
 
 from actorjobs._store.schema.columns import SchemaAdapter
 
+# lz4 compresses large values several times faster than the default, pglz. It needs
+# PostgreSQL 14, and is a build option.
+_USE_LZ4 = """DO $$ BEGIN
+  IF EXISTS (SELECT FROM pg_settings WHERE name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)) THEN
+    EXECUTE 'ALTER TABLE actorjobs_runs ALTER payload SET COMPRESSION lz4, ALTER result SET COMPRESSION lz4,
+      ALTER checkpoint SET COMPRESSION lz4';
+    EXECUTE 'ALTER TABLE actorjobs_steps ALTER result SET COMPRESSION lz4, ALTER checkpoint SET COMPRESSION lz4';
+    EXECUTE 'ALTER TABLE actorjobs_messages ALTER value SET COMPRESSION lz4';
+  END IF;
+END $$"""
+
 
 def _unchanged(value: datetime) -> datetime:
     return value
@@ -33,6 +44,7 @@ class PostgresSchema(SchemaAdapter):
         # in a table of millions.
         "ALTER TABLE actorjobs_runs SET (autovacuum_vacuum_scale_factor = 0.05)",
         "ALTER TABLE actorjobs_attempts SET (autovacuum_vacuum_scale_factor = 0.05)",
+        _USE_LZ4,
     )
     # Unlike `information_schema`, these catalogs need no privilege on the tables.
     columns_query = """

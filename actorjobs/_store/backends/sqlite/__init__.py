@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from sqlalchemy import Connection
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
+from actorjobs._store.backends.sqlite.wakeups import COMMITTED, wake_workers_of
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
@@ -26,6 +28,10 @@ def _create_dialect(clock: Clock) -> Dialect:
     return SqliteDialect(clock)
 
 
+def _notify(connection: Connection, topic: str, count: float) -> None:
+    wake_workers_of(connection, COMMITTED)
+
+
 async def _read_file_info(database: Database) -> FileInfo | None:
     from actorjobs._store.backends.sqlite.file_info import read_file_info
 
@@ -42,5 +48,6 @@ BACKEND = Backend(
     database_path=database_path,
     is_in_memory=is_in_memory,
     external_drivers={"sqlite3": "pysqlite"},
+    external_notify=_notify,
     read_file_info=_read_file_info,
 )

@@ -4,21 +4,22 @@ One thread owns the write connection, so a whole transaction costs a single swit
 from the event loop.
 
 The database uses WAL with `synchronous=FULL`, so an acknowledged commit survives a
-power failure. Commits by other processes are detected by polling `PRAGMA data_version`,
-which takes microseconds.
+power failure. A process signals the workers after each commit (see `wakeups`), and they
+confirm the change with `PRAGMA data_version`, which takes microseconds.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import sqlite3
 import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -32,6 +33,7 @@ from sqlalchemy.pool import StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
+from actorjobs._store.backends.sqlite.wakeups import WakeupListener, wake_workers, wakeup_directory
 from actorjobs._store.sql.database import (
     FileLocked,
     MarkHealthy,
@@ -58,6 +60,7 @@ LOCK_TIMEOUT_SECONDS = 4.0
 A blocked heartbeat must fail before `CANCEL_AFTER_SECONDS` have passed.
 """
 POLL_SECONDS = 0.025
+"""The minimum interval between notifications, and the poll interval if a commit is due."""
 LOCK_RETRY_SECONDS = 0.001
 MAX_REBUILD_BYTES = 64 << 20
 """The maximum size of a file that `wipe` rebuilds.
@@ -142,6 +145,8 @@ class SqliteDatabase:
             self._writer_engine if self._in_memory else _create_engine(self.url, lock_timeout, writer=False)
         )
         self._async_engine: AsyncEngine | None = None
+        self._wakeups = None if self._in_memory else wakeup_directory(str(self.url.database))
+        self._socket_name = secrets.token_hex(6)
         if not self._in_memory:
             _open_databases.add(self)
 
@@ -164,7 +169,18 @@ class SqliteDatabase:
     async def write(
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
-        return await self._run_in_thread(self._writer, partial(self._transact, self._writer_engine, work))
+        return await self._run_in_thread(self._writer, partial(self._write, work))
+
+    def _write(self, work: Callable[[Connection], T]) -> T:
+        def count_changes(connection: Connection) -> tuple[T, bool]:
+            raw: Any = connection.connection.driver_connection
+            before = raw.total_changes
+            return work(connection), raw.total_changes != before
+
+        result, has_changed = self._transact(self._writer_engine, count_changes)
+        if has_changed and self._wakeups is not None:
+            wake_workers(self._wakeups, skip=self._socket_name)
+        return result
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         return await self._run_in_thread(self._readers, partial(self._transact, self._reader_engine, work))
@@ -210,18 +226,21 @@ class SqliteDatabase:
                 raw: Any = connection.connection.driver_connection
                 return int(raw.execute("PRAGMA data_version").fetchone()[0])
 
-        last_version: int | None = None
-        while True:
-            version = await self._run_in_thread(self._writer, read_version)
-            if version != last_version:
-                on_notification(None)
-            if last_version is None:
-                mark_healthy()
-            last_version = version
-            await asyncio.sleep(POLL_SECONDS)
+        listener = WakeupListener()
+        with nullcontext() if self._in_memory else listener.bind(str(self.url.database), self._socket_name):
+            last_version = await self._run_in_thread(self._writer, read_version)
+            on_notification(None)
+            mark_healthy()
+            while True:
+                await listener.wait(POLL_SECONDS)
+                version = await self._run_in_thread(self._writer, read_version)
+                if version != last_version:
+                    last_version = version
+                    on_notification(None)
+                    await asyncio.sleep(POLL_SECONDS)  # A busy process would wake this one with every commit.
 
     def notify(self, topic: str, count: float) -> None:
-        """Do nothing, because other processes poll the file's data version."""
+        """Do nothing, because every commit signals the other processes."""
 
     async def wipe(self, *, erased: bool) -> str | None:
         """Purge deleted data from the database's files.

@@ -6,7 +6,8 @@ Writes run inside `BEGIN IMMEDIATE`, so nothing can change between two statement
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import orjson
@@ -15,6 +16,7 @@ from sqlalchemy.dialects import sqlite
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
+from actorjobs._store.backends.sqlite.wakeups import PENDING, wake_workers_of
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -27,7 +29,16 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
-from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS, UPSERT_STEP_SQL, Row, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import (
+    CLAIMED_SQL,
+    NO_FIRST_SUCCESS,
+    STEP_COLUMNS,
+    UPSERT_STEP_SQL,
+    Row,
+    is_first_success,
+    settled_row,
+    waiting_row_to_claim,
+)
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import SqlSyntax
 
@@ -97,7 +108,7 @@ _SETTLE = f"""
 UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = :lost_attempts, result = :result,
   reason = CASE WHEN {KEEPS_REASON_SQL.format(state=":state")} THEN reason ELSE :reason END,
   error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '',
-  seq = seq + 1 - :is_finished,
+  seq = seq + 1 - :is_finished, actor = :actor, span_id = :span_id, trace_id = :trace_id,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
   unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_finished THEN {FINISHED_DIGEST}
@@ -203,7 +214,6 @@ class SqliteDialect(Dialect):
         cancel_reasons: dict[str, str | None] = {row[0]: row[1] for row in to_cancel}
         now = to_micros(self._clock.now())
         cursor = _driver_cursor(connection)
-        held: list[dict[str, Any]] = []
         for row in rows:
             if row["run_id"] in cancel_reasons and row["state"] != "succeeded":
                 row |= {"state": "canceled", "is_finished": True, "reason": cancel_reasons[row["run_id"]]}
@@ -212,11 +222,11 @@ class SqliteDialect(Dialect):
                 "delay": _seconds_to_micros(row["delay"]),
                 "started_after": _seconds_to_micros(row["started_after"]),
             }
-            if _changes_row(cursor, _END_ATTEMPT, row):
-                held.append(row)
-            else:
+            if not is_first_success(row):
+                cursor.execute(_END_ATTEMPT, row)
+                row |= NO_FIRST_SUCCESS
+            if not _changes_row(cursor, _SETTLE, row):
                 row["state"] = None
-        cursor.executemany(_SETTLE, held)
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
@@ -228,6 +238,11 @@ class SqliteDialect(Dialect):
             if _changes_row(cursor, _SAVE_STEP, {**row, **times, "now": now}):
                 saved.add((row["run_id"], row["name"]))
         return saved
+
+    @contextmanager
+    def in_user_transaction(self, connection: Connection) -> Generator[object]:
+        yield None
+        wake_workers_of(connection, PENDING)
 
     def ensure_transaction(self, connection: Connection) -> None:
         """Force the driver to begin the caller's transaction.

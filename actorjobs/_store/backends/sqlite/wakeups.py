@@ -1,0 +1,131 @@
+"""Wake the workers of a SQLite file through Unix sockets.
+
+Each worker binds a datagram socket in a directory next to the file. A process that has
+written to the file sends one byte to each socket. A signal is only a hint: without it,
+a worker finds the run with its next poll.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+import time
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from sqlalchemy import Connection
+
+COMMITTED = b"c"
+PENDING = b"p"
+"""The signal for a write in an application's transaction, which has no commit event."""
+
+WATCH_SECONDS = 3.0
+"""The time for which a worker keeps checking the file after a `PENDING` signal."""
+STALE_SECONDS = 60.0
+"""The age above which a socket that refuses signals cannot be one that is being bound."""
+MAX_ADDRESS_BYTES = 100
+"""The size of `sun_path`, which is 104 bytes on macOS and 108 on Linux, with a margin."""
+
+
+def wakeup_directory(database: str) -> str:
+    return f"{os.path.realpath(database)}-wakeups"
+
+
+def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None = None) -> None:
+    """Signal every socket except `skip`, without blocking or raising."""
+    with suppress(OSError):
+        names = [name for name in os.listdir(directory) if name != skip]
+        if not names:
+            return
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.setblocking(False)
+            for name in names:
+                # A full buffer is no loss, because that worker is about to wake up.
+                with suppress(OSError), _address(directory, name) as address:
+                    try:
+                        sender.sendto(signal, address)
+                    except ConnectionRefusedError:
+                        if time.time() - os.stat(address).st_mtime > STALE_SECONDS:
+                            os.unlink(address)
+
+
+def wake_workers_of(connection: Connection, signal: bytes) -> None:
+    """Signal the workers of the file that an application's connection has open."""
+    directory = connection.info.get("actorjobs_wakeups")
+    if directory is None:
+        # The URL may be relative to another working directory, or be missing altogether.
+        files: Any = connection.exec_driver_sql("PRAGMA database_list").all()
+        directory = connection.info["actorjobs_wakeups"] = files[0].file and wakeup_directory(files[0].file)
+    if directory:
+        wake_workers(directory, signal)
+
+
+@contextmanager
+def _address(directory: str, name: str) -> Generator[str]:
+    """Yield a path to the socket that is short enough for a socket address."""
+    path = os.path.join(directory, name)
+    if len(os.fsencode(path)) <= MAX_ADDRESS_BYTES:
+        yield path
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{name}"  # This exists only on Linux.
+    finally:
+        os.close(descriptor)
+
+
+def _share_like(database: str, directory: str, address: str) -> None:
+    """Let every user who can write to the database signal the socket."""
+    stat = os.stat(database)
+    mode = stat.st_mode & 0o666
+    searchable = (mode & 0o444) >> 2
+    for path, permissions in ((directory, mode | searchable), (address, mode)):
+        with suppress(PermissionError):  # The directory may belong to another user.
+            os.chmod(path, permissions)
+            os.chown(path, stat.st_uid if os.geteuid() == 0 else -1, stat.st_gid)
+
+
+class WakeupListener:
+    """The socket of one worker. Without a bound socket, the worker falls back to polling."""
+
+    def __init__(self) -> None:
+        self._signaled = asyncio.Event()
+        self._watch_until = 0.0
+
+    @contextmanager
+    def bind(self, database: str, name: str) -> Generator[None]:
+        loop = asyncio.get_running_loop()
+        directory = wakeup_directory(database)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+            receiver.setblocking(False)
+            try:
+                os.makedirs(directory, 0o700, exist_ok=True)
+                with _address(directory, name) as address:
+                    receiver.bind(address)
+                    _share_like(database, directory, address)
+                loop.add_reader(receiver.fileno(), self._receive, receiver)
+            except OSError:  # For example, the file system has no sockets.
+                self._watch_until = math.inf
+            try:
+                yield
+            finally:
+                loop.remove_reader(receiver.fileno())
+                with suppress(OSError):
+                    os.unlink(os.path.join(directory, name))
+
+    def _receive(self, receiver: socket.socket) -> None:
+        with suppress(BlockingIOError):
+            while True:
+                if receiver.recv(1) == PENDING:
+                    self._watch_until = time.monotonic() + WATCH_SECONDS
+        self._signaled.set()
+
+    async def wait(self, interval: float) -> None:
+        """Wait for a signal, or for `interval` seconds while a commit is expected."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(interval if time.monotonic() < self._watch_until else None):
+                await self._signaled.wait()
+        self._signaled.clear()
