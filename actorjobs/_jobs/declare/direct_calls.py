@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
 from inspect import iscoroutine, iscoroutinefunction
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
@@ -18,7 +18,7 @@ T = TypeVar("T")
 def call_directly(definition: Definition | None, handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a handler with the tenant of its test context, enforcing the durable rules."""
     arguments = () if running_handler.get() is not None else (*args, *kwargs.values())
-    ctx = next((cast("JobContext[Any]", value) for value in arguments if isinstance(value, JobContext)), None)
+    ctx: JobContext[Any] | None = next(filter(lambda value: isinstance(value, JobContext), arguments), None)
     if ctx is None:
         return handler(*args, **kwargs)
     if iscoroutinefunction(handler):

@@ -178,7 +178,7 @@ class DurableContext(JobContext[C]):
         self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], kind: str = _STEP
     ) -> Step:
         name = self._qualify(name)
-        if not callable(function):
+        if not callable(cast("object", function)):
             discard(function)
             raise InvalidOption(
                 f"Expected a function for step {name!r}, got {describe(function)}. "

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction, isfunction
-from types import FunctionType, NoneType
+from types import FunctionType
 from typing import Any, Self, get_origin, get_type_hints
 
 import orjson
@@ -80,10 +80,13 @@ def is_async(work: Callable[..., Any]) -> bool:
     return iscoroutinefunction(work) or iscoroutinefunction(getattr(work, "__call__", None))  # noqa: B004
 
 
+_NO_OWNER: type = type(None)
+
+
 def return_codec(work: Callable[..., Any]) -> codec.TypeCodec:
     """Return the codec for a function's return type."""
     if type(work) is FunctionType and "<" not in work.__qualname__:  # Every replayed step comes through here.
-        return _cached_return_codec(work, NoneType)
+        return _cached_return_codec(work, _NO_OWNER)
     work = _unwrap_partial(work)
     function = getattr(work, "__func__", work)
     owner = getattr(work, "__self__", None)
