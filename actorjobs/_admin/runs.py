@@ -62,7 +62,6 @@ from actorjobs._model.run import (
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.records import RunCounts, RunPage
-from actorjobs._store.search.pagination import cursor_after
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import did_you_mean
@@ -280,8 +279,7 @@ class Runs:
                 raise InvalidOption(f"There are too many runs to search for the suffix {suffix}. Provide the full ID.")
             if matches:
                 return matches[0]
-        # A corrupt run can have an ID of any form.
-        return (await self.get(suffix)).id
+        return (await self.get(suffix)).id  # This raises the same error as for any other missing run.
 
     async def explain(self, run_id: str, *, only: Callable[[Run], bool] | None = None) -> Explanation:
         """Explain why a run is waiting, where it is running, or how it finished.
@@ -1188,7 +1186,7 @@ async def filter_page(
         page = await load(limit + 1, cursor)
         visible += await keep(page.runs)
         if len(visible) > limit:
-            return RunPage(runs=visible[:limit], cursor=cursor_after(visible[limit - 1].id))
+            return RunPage(runs=visible[:limit], cursor=visible[limit - 1].id)
         cursor = page.cursor
         # The cursor of a partial page only marks how far the search got.
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)

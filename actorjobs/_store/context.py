@@ -7,18 +7,18 @@ from datetime import datetime
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Executable, Table, delete, insert, select, update
+from sqlalchemy import ColumnElement, Connection, Executable, Table, TextClause, delete, insert, select, text, update
 
 from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
-from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import attempts, dependencies, events, messages, runs, steps, waits
+from actorjobs._store.schema.columns import ADAPTERS, among
+from actorjobs._store.schema.tables import FINISHED_DIGEST, attempts, dependencies, events, messages, runs, steps, waits
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
-from actorjobs._store.sql.new_rows import NewRun, may_be_id
+from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import RUN_COLUMNS, Row, row_to_attempt, row_to_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
@@ -118,9 +118,7 @@ class StoreContext:
             RunNotFound: The run does not exist in this namespace.
         """
         query = select(runs).where(runs.c.namespace == self.namespace, runs.c.id == str(run_id))
-        row = None
-        if may_be_id(str(run_id)):
-            row = self.fetch_one(connection, query.with_for_update() if lock else query)
+        row = self.fetch_one(connection, query.with_for_update() if lock else query)
         if row is None:
             raise self.not_found(run_id)
         return row
@@ -174,6 +172,11 @@ def writes(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concate
 
 def update_run(connection: Connection, row: Row, **values: Any) -> None:
     connection.execute(update(runs).where(runs.c.id == row["id"]).values(**values))
+
+
+def finished_digest(connection: Connection) -> TextClause:
+    """Return `FINISHED_DIGEST` as a value for an update of runs."""
+    return text(FINISHED_DIGEST.format(id=ADAPTERS[connection.dialect.name].id_text.format("id")))
 
 
 def record_event(

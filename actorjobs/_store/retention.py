@@ -13,12 +13,19 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchState, RunState
 from actorjobs._store.admin.audit import AUDIT_RETENTION, PURGE_BATCH_SIZE, find_old_audit_entries, purge_audit_entries
 from actorjobs._store.admin.bulk_operations import purge_operations
-from actorjobs._store.context import Repository, StoreContext, delete_named, delete_runs, record_event, writes
+from actorjobs._store.context import (
+    Repository,
+    StoreContext,
+    delete_named,
+    delete_runs,
+    finished_digest,
+    record_event,
+    writes,
+)
 from actorjobs._store.limits.overrides import purge_keys
 from actorjobs._store.records import PurgeResult, RunSummary
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import (
-    FINISHED_DIGEST,
     RUNNING_SQL,
     WAITING_SQL,
     as_indexed,
@@ -86,7 +93,7 @@ class Retention(Repository):
         ids = [row["id"] for row in rows]
         if ids:
             values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
-            digest = text(FINISHED_DIGEST)
+            digest = finished_digest(connection)
             connection.execute(update(runs).where(runs.c.id.in_(ids)).values(**values, unique_digest=digest))
             record_event(connection, rows, "expired", RunState.EXPIRED, now)
         return [replace(row_to_summary(row), state=RunState.EXPIRED) for row in rows]

@@ -29,9 +29,13 @@ INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at,
 SELECT {id}, 1, 'succeeded', 'succeeded', {at}, {at}, 'worker',
   CASE WHEN n % 100 = 3 THEN '{{"name":"ValueError","message":"no"}}' END FROM {numbers} WHERE n < :waiting_from
 """
+# SQLite lacks `unhex` before version 3.41, so each byte of the number comes from a table.
+_NUMBER_BYTES = " || ".join(
+    f"substr(x'{bytes(range(256)).hex()}', (n >> {shift} & 255) + 1, 1)" for shift in (24, 16, 8, 0)
+)
 DIALECTS = {
     "sqlite": {
-        "id": "printf('01a00000-%04x-7%03x-8000-%012x', n / 4096, n % 4096, n)",
+        "id": f"CAST(x'01a000000000700080000000' || {_NUMBER_BYTES} AS BLOB)",
         "payload": f"printf('{PAYLOAD}', n)",
         "group": "printf('%016x', n / 100 % 50)",
         "at": "(CAST(strftime('%s', 'now') AS INTEGER) - 86400) * 1000000 + n * 1000",
@@ -39,8 +43,7 @@ DIALECTS = {
         "SELECT n FROM s)",
     },
     "postgresql": {
-        "id": "'01a00000-' || lpad(to_hex(n / 4096), 4, '0') || '-7' || lpad(to_hex(n % 4096), 3, '0') "
-        "|| '-8000-' || lpad(to_hex(n), 12, '0')",
+        "id": "CAST('01a00000-0000-7000-8000-' || lpad(to_hex(n), 12, '0') AS uuid)",
         "group": "lpad(to_hex(n / 100 % 50), 16, '0')",
         "payload": "'" + PAYLOAD.replace("%s", "' || n || '") + "'",
         "at": "now() - interval '1 day' + n * interval '1 millisecond'",

@@ -54,8 +54,8 @@ asyncpg: Any = import_module("asyncpg")
 _FILL = """
 INSERT INTO actorjobs_runs
   (id, namespace, tenant, job, queue, priority, state, max_attempts, payload, inserted_at, available_at)
-SELECT '00000000-0000-7000-8000-' || lpad(g::text, 12, '0'), 'default', 't' || g % 50, 'lone', 'q0', 5, 'queued',
-  5, '{"sent_at": 0}', clock_timestamp(), clock_timestamp() FROM generate_series(1, $1::int) g"""
+SELECT ('00000000-0000-7000-8000-' || lpad(g::text, 12, '0'))::uuid, 'default', 't' || g % 50, 'lone', 'q0', 5,
+  'queued', 5, '{"sent_at": 0}', clock_timestamp(), clock_timestamp() FROM generate_series(1, $1::int) g"""
 _CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = $1"
 _WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
 

@@ -445,6 +445,6 @@ async def test_store_engine_and_broker_are_accessible(make_runtime: MakeRuntime)
     async with make_runtime(double).client() as runtime:
         handle = await double.dispatch(Work(n=1))
         async with runtime.store.engine.connect() as connection:
-            rows = await connection.execute(text("SELECT id, state FROM actorjobs_runs"))
-            assert [tuple(row) for row in rows] == [(handle.id, "queued")]
+            rows = await connection.execute(text("SELECT lower(hex(id)), state FROM actorjobs_runs"))
+            assert [tuple(row) for row in rows] == [(handle.id.replace("-", ""), "queued")]
         assert "Notifier" in repr(runtime.broker)

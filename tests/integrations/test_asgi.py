@@ -26,6 +26,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
 import actorjobs as aj
+from actorjobs._store.schema.tables import runs
 from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
 from tests.conftest import MakeRuntime
@@ -95,7 +96,7 @@ async def test_trace_context_is_propagated(make_runtime: MakeRuntime, path: str)
 async def envelopes(runtime: aj.Runtime) -> AsyncGenerator[Mapping[str, Any]]:
     """Yield the rows of all runs."""
     async with runtime.store.engine.connect() as connection:
-        for row in (await connection.exec_driver_sql("SELECT * FROM actorjobs_runs")).mappings():
+        for row in (await connection.execute(runs.select())).mappings():
             yield row
 
 

@@ -24,6 +24,7 @@ from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store import Store, open_store, upgrade_sql
 from actorjobs._store.backends.mysql.dialect import MysqlDialect
+from actorjobs._store.schema.columns import to_bytes
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, metadata
 from actorjobs._store.workflows import admission
 from actorjobs._support.clock import SystemClock
@@ -355,7 +356,8 @@ async def test_overlong_value_is_not_silently_truncated(store: Store) -> None:
     async with store.engine.connect() as connection:
         with pytest.raises(DataError):
             await connection.execute(
-                text("UPDATE actorjobs_runs SET queue = :long WHERE id = :id"), {"long": "x" * 101, "id": run_id}
+                text("UPDATE actorjobs_runs SET queue = :long WHERE id = :id"),
+                {"long": "x" * 101, "id": to_bytes(run_id)},
             )
 
 
@@ -587,7 +589,9 @@ async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None
     [expiring] = await accepted(store, envelope(queue="other", expires_in=0))
     async with admin.begin() as connection:
         for run_id in (locked, expiring):  # Lock one at a time, or the server may lock the whole small table.
-            await connection.execute(text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE"), {"id": run_id})
+            await connection.execute(
+                text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE"), {"id": to_bytes(run_id)}
+            )
         async with asyncio.timeout(60):
             assert [claim.run_id for claim in await take(store, limit=1)] == [free]
             assert await take(store) == []
@@ -605,7 +609,7 @@ async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine
     await asyncio.sleep(0.01)
     async with admin.begin() as connection:
         reopened = "UPDATE actorjobs_runs SET state = 'queued', finished_at = NULL WHERE id = :id"
-        await connection.execute(text(reopened), {"id": run.id})
+        await connection.execute(text(reopened), {"id": to_bytes(run.id)})
         async with asyncio.timeout(60):
             assert (await store.retention.purge({RunState.CANCELED: 0.0}, 10)).deleted == 0
     assert (await store.runs.get(run.id)).state is RunState.QUEUED
@@ -620,11 +624,11 @@ async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
     lock = text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE")
     async with admin.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_runs SET priority = 3 WHERE queue = 'other'"))
-        await connection.execute(lock, {"id": ids[1]})
+        await connection.execute(lock, {"id": to_bytes(ids[1])})
         settling = asyncio.create_task(store.attempts.settle([ending(claim) for claim in claims]))
         await asyncio.sleep(0.3)
         assert not settling.done()
-        await connection.execute(lock, {"id": ids[0]})
+        await connection.execute(lock, {"id": to_bytes(ids[0])})
     assert list(await settling) == [RunState.SUCCEEDED] * 2
     assert len(heavy) == 50
 
@@ -822,7 +826,7 @@ FILL = f"""
 INSERT INTO actorjobs_runs
   (id, namespace, job, queue, priority, state, max_attempts, payload, inserted_at, available_at, finished_at, attempt,
    claimed_by, expires_at)
-SELECT UUID(), 'default', '{JOB}', CONCAT('queue-', n % 10), n % 10,
+SELECT UNHEX(REPLACE(UUID(), '-', '')), 'default', '{JOB}', CONCAT('queue-', n % 10), n % 10,
   ELT(1 + n % 8, 'succeeded', 'succeeded', 'succeeded', 'queued', 'scheduled', 'retrying', 'expired', 'running'),
   5, '{{}}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6) + INTERVAL (n % 1000 - 500) MINUTE, UTC_TIMESTAMP(6), 1, 'w',
   IF(n % 8 < 3, UTC_TIMESTAMP(6) - INTERVAL 1 HOUR, NULL)

@@ -869,7 +869,7 @@ async def test_purge_reads_only_rows_it_deletes(store: Store, admin: AsyncEngine
     async with admin.begin() as connection:
         await connection.execute(text(FILL))
         await connection.execute(
-            text("UPDATE actorjobs_runs SET finished_at = now() + interval '1 day' WHERE id > '1'")
+            text("UPDATE actorjobs_runs SET finished_at = now() + interval '1 day' WHERE CAST(id AS text) > '1'")
         )
     await _vacuum(admin)
     old = store.retention._select_old_runs(None, RunState.SUCCEEDED, EPOCH, datetime.now(UTC)).limit(100)
@@ -886,7 +886,7 @@ async def test_purge_reads_only_rows_it_deletes(store: Store, admin: AsyncEngine
 FILL = f"""
 INSERT INTO actorjobs_runs
   (id, namespace, job, queue, priority, state, max_attempts, payload, inserted_at, available_at, finished_at, attempt)
-SELECT gen_random_uuid()::text, 'default', '{JOB}', 'queue-' || n % 10, n % 10,
+SELECT gen_random_uuid(), 'default', '{JOB}', 'queue-' || n % 10, n % 10,
   (ARRAY['succeeded', 'succeeded', 'succeeded', 'queued', 'scheduled', 'retrying', 'expired', 'running'])[1 + n % 8],
   5, '{{}}', now(), now() + (n % 1000 - 500) * interval '1 minute', now(), 1
 FROM generate_series(1, 50000) n

@@ -21,7 +21,7 @@ from starlette.applications import Starlette
 
 import actorjobs as aj
 from actorjobs._store.records import AttemptStats
-from actorjobs._store.schema.columns import EPOCH, LongText, ShortText, UtcDateTime
+from actorjobs._store.schema.columns import EPOCH, HexBytes, LongText, ShortText, UtcDateTime
 from actorjobs._store.schema.tables import DURATION_BUCKETS, metadata
 from actorjobs.web import Dashboard, Tokens, User
 from tests.store.databases import admin_engine
@@ -31,7 +31,7 @@ TIMEOUT = 180
 PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/audit")
 API = ("/runs", "/queues", "/limits", "/errors")
 JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
-INVALID_UTF8 = ("CAST(x'22ff22' AS TEXT)", "x'00ff'")
+INVALID_UTF8 = ("CAST(x'22ff22' AS TEXT)", "x'00ff'", f"x'{'ff' * 16}'")
 UNREADABLE = {"'x'", "'20260-01-01'", "'infinity'", "'[1'"}
 PLAIN_TEXT = ("script", "tracestate", "baggage", "reason")
 STRINGS = ("", "xyz", "a" * 36)
@@ -100,6 +100,10 @@ class Shop:
         assert self._server is not None
         async with self._server.begin() as connection:
             return await connection.run_sync(work)
+
+    def has_id(self, run_id: str) -> str:
+        """Return the SQL condition that selects a run."""
+        return f"id = '{run_id}'" if self.url.startswith("postgres") else f"id = x'{run_id.replace('-', '')}'"
 
     async def try_corrupt(self, column: Column[Any], value: str, where: str = "1 = 1") -> bool:
         """Write the value to the matching rows, and return whether the database accepted it."""
@@ -170,6 +174,8 @@ def invalid_values(column: Column[Any]) -> Sequence[str]:
                 *(f"'{value}'" for value in STRINGS),
                 *(() if column.name in ("id", "claimed_by") else INVALID_UTF8),
             ]
+        case HexBytes():
+            return [f"'{value}'" for value in STRINGS]
         case Double():
             return FLOATS
         case Boolean():
@@ -199,9 +205,9 @@ async def test_corrupt_due_runs_do_not_affect_other_runs(system_store_url: str, 
             victims: list[str] = []
             for value in invalid_values(column):
                 victim = (await order.dispatch(Order(n=1), delay=3600)).id
-                if not await shop.try_corrupt(column, value, f"id = '{victim}'") or column.name == "namespace":
+                if not await shop.try_corrupt(column, value, shop.has_id(victim)) or column.name == "namespace":
                     continue
-                victims.append(value.strip("'") if column.name == "id" else victim)
+                victims.append(victim)
                 if value in UNREADABLE and column.name not in PLAIN_TEXT:
                     assert column.name in str((await shop.runtime.runs.get(victims[-1])).corruption), value
             if column.name != "available_at":
@@ -220,10 +226,10 @@ async def test_corrupt_lost_runs_do_not_block_rescue(system_store_url: str, sele
         for column in select_columns(runs):
             for value in ("NULL", *invalid_values(column)) if column.name != "namespace" else ():
                 victim = (await order.dispatch(Order(n=1), delay=3600)).id
-                await shop.try_corrupt(column, value, f"id = '{victim}'")
+                await shop.try_corrupt(column, value, shop.has_id(victim))
         gone = "'running', claimed_at = inserted_at, claimed_by = coalesce(claimed_by, 'gone')"
         await shop.try_corrupt(runs.c.state, gone, "state = 'scheduled'")
-        await shop.try_corrupt(runs.c.claimed_by, "NULL", f"id = '{lost[0]}'")
+        await shop.try_corrupt(runs.c.claimed_by, "NULL", shop.has_id(lost[0]))
         finished = [await shop.runtime.runs.wait(run_id, TIMEOUT) for run_id in lost]
         assert [run.state for run in finished] == [aj.RunState.SUCCEEDED] * 3
         assert not shop.runtime.health

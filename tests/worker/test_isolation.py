@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 from sqlalchemy import text
@@ -227,7 +228,7 @@ async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRunt
         handle = await jobs.echo.options(delay=3600).dispatch("x")
         async with runtime.store.engine.begin() as connection:
             change = text("UPDATE actorjobs_runs SET payload = '{\"nonsense\": 1}' WHERE id = :id")
-            await connection.execute(change, {"id": handle.id})
+            await connection.execute(change, {"id": UUID(handle.id).bytes})
         await runtime.runs.reschedule(handle.id, datetime.now(UTC))
         run, outcomes = await wait_for_outcomes(handle)
         assert (outcomes, run.reason, run.errors[-1].name) == ([aj.Outcome.FAILED], "permanent", "PayloadInvalid")

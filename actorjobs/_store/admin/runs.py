@@ -39,7 +39,6 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history
 from actorjobs._store.search.pagination import ID_BATCH_SIZE, Scan, check_cursor
-from actorjobs._store.sql.new_rows import may_be_id
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
     Row,
@@ -91,7 +90,7 @@ class RunStore(Repository):
         Returns:
             Each run, or a `RunNotFound` error if it is missing.
         """
-        parameters = {"namespace": self._context.namespace, "ids": list(filter(may_be_id, run_ids))}
+        parameters = {"namespace": self._context.namespace, "ids": list(run_ids)}
         read = self._context.database.read if for_all else self._context.requests.read
         loaded = await read(lambda connection: self._context.fetch_runs(connection, _RUNS, parameters))
         by_id = {run.id: run for run in loaded}
@@ -115,7 +114,7 @@ class RunStore(Repository):
 
         Use this only in the single task that reads on behalf of all callers.
         """
-        ids = list(filter(may_be_id, run_ids))
+        ids = list(run_ids)
         namespace = self._context.namespace
         chunks = [{"namespace": namespace, "ids": ids[start : start + 5000]} for start in range(0, len(ids), 5000)]
         rows = await self._context.database.read(
@@ -204,7 +203,7 @@ class RunStore(Repository):
         summaries = {
             row["id"]: row_to_summary(row) for query in queries for row in connection.execute(query).mappings()
         }
-        remaining = [run_id for run_id in run_ids if run_id not in summaries and may_be_id(run_id)]
+        remaining = [run_id for run_id in run_ids if run_id not in summaries]
         for start in range(0, len(remaining), ID_BATCH_SIZE):
             query = base.where(runs.c.id.in_(remaining[start : start + ID_BATCH_SIZE]))
             summaries |= {row["id"]: row_to_summary(row) for row in connection.execute(query).mappings()}
@@ -234,7 +233,7 @@ class RunStore(Repository):
         """
         in_namespace = runs.c.namespace == self._context.namespace
         running = select(func.count(), func.max(runs.c.claimed_at)).where(in_namespace, as_indexed(RUNNING_SQL))
-        newest = (select(func.max(table.c.id)) for table in (runs, events, audit_log))
+        newest = (select(table.c.id).order_by(table.c.id.desc()).limit(1) for table in (runs, events, audit_log))
         seen = select(func.max(operations.c.seen_at)).where(operations.c.namespace == self._context.namespace)
         rows = [connection.execute(query).first() for query in (running, *newest, seen)]
         return " ".join(str(value) for row in rows for value in row or ())
@@ -352,8 +351,7 @@ class RunStore(Repository):
 
     def _lock_rows(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
         """Lock the existing runs in ID order, which prevents deadlocks."""
-        ids = list(filter(may_be_id, run_ids))
-        query = select(runs).where(runs.c.namespace == self._context.namespace, runs.c.id.in_(ids))
+        query = select(runs).where(runs.c.namespace == self._context.namespace, runs.c.id.in_(run_ids))
         return self._context.fetch_all(connection, query.order_by(runs.c.id).with_for_update())
 
     def _reread(self, connection: Connection, run_ids: Sequence[str], changed: Sequence[Row]) -> Sequence[Run | None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import Literal, TypeAlias, overload
+from typing import Any, Literal, TypeAlias, overload
 
 from sqlalchemy import Connection, literal, or_, select, update
 from sqlalchemy.exc import DBAPIError
@@ -18,7 +18,7 @@ from actorjobs._store.engine.extensions import Claimer, ConflictResolver, Settle
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, attempts, runs, workers
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
-from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, row_to_claim, sanitize_row
+from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable, ValueRejected
 
@@ -276,7 +276,8 @@ class Attempts:
 
 def _sanitize_claim(row: Row) -> Claim:
     row, _ = sanitize_row(runs, row)
-    return row_to_claim([row[name] or None if name == "tenant" else row[name] for name in CLAIM_COLUMNS.values()])
+    values: dict[str, Any] = {field: row[column] for field, column in CLAIM_COLUMNS.items()}
+    return Claim(**values | {"tenant": row["tenant"] or None})
 
 
 def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> dict[_OutcomeKey, RunState]:

@@ -15,9 +15,9 @@ from sqlalchemy import Connection, TextClause
 
 from actorjobs._jobs.partitions import parse_limit_keys
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._store.schema.columns import EPOCH
+from actorjobs._store.schema.columns import EPOCH, read_id
 from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL
-from actorjobs._store.sql.claim_by_id import START_SQL, ClaimById
+from actorjobs._store.sql.claim_by_id import ClaimById, start_sql
 from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
@@ -104,7 +104,7 @@ ORDER BY priority, available_at LIMIT :most""")
             for waiting in syntax.is_waiting
         ]
         self._claim_first = self._text(f"""
-{START_SQL} WHERE id = ANY (ARRAY(
+{start_sql(syntax)} WHERE id = ANY (ARRAY(
   SELECT id FROM {due} WHERE {in_queue} AND {syntax.is_waiting[0]} AND partition_key = :partition_key
     AND available_at >= :since
     AND {claimable}
@@ -123,9 +123,7 @@ WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
 LIMIT :most {skipping}""")
             for waiting in syntax.is_waiting
         ]
-        self._assign = self._text(
-            f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {self._in_list('id', 'ids')}"
-        )
+        self._assign = self._text(f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {syntax.in_ids}")
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
             "wait": self._text(syntax.lock_with_timeout.format(rows=keys, order=in_order)),
@@ -141,7 +139,7 @@ SELECT '' AS partition_key, 0 AS runs, {now} AS now
 UNION ALL SELECT partition_key, count(*), NULL {RUNNING_LIMITED_SQL}""")
         self._undo_claim = self._text(f"""
 UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, attempt = attempt - 1,
-  partition_key = '', unique_digest = {WAITING_DIGEST} WHERE {self._in_list("id", "ids")}""")
+  partition_key = '', unique_digest = {WAITING_DIGEST.format(id=syntax.id_text)} WHERE {syntax.in_ids}""")
 
     def _in_list(self, column: str, name: str) -> str:
         return self._syntax.in_list.format(column=column, name=name)
@@ -172,7 +170,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         """
         if self._syntax.seeks != "never":
             rows = connection.execute(self._partitions[0], {**where, "after": after, "before": before, "most": limit})
-            return {row[0]: row[1] for row in rows}
+            return {row[0]: read_id(row[1]) for row in rows}
         first_runs: dict[str, str] = {}
         for query in self._partitions:
             reached = after
@@ -181,7 +179,8 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
                 values = {**where, "after": reached, "before": before, "most": SCAN_BATCH_SIZE}
                 entries = list(connection.execute(query, values))
                 for partition_key, run_id in entries:
-                    partitions.setdefault(partition_key, run_id)
+                    if partition_key not in partitions:
+                        partitions[partition_key] = read_id(run_id)
                 if len(entries) < SCAN_BATCH_SIZE or len(partitions) >= limit:
                     break
                 reached = entries[-1][0]
@@ -197,7 +196,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         """Return the IDs of the first runs in a partition, due at or after `since`."""
         values = {**where, "partition_key": partition_key, "most": limit, "since": since}
         rows = [row for statement in self._first for row in connection.execute(statement, values)]
-        return [run_id for _, run_id in (sorted(rows)[:limit] if len(self._first) > 1 else rows)]
+        return [read_id(run_id) for _, run_id in (sorted(rows)[:limit] if len(self._first) > 1 else rows)]
 
     def claim_first(
         self,
@@ -222,17 +221,17 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         """Return the IDs of runs with at least two lost attempts, by partition."""
         run_ids: dict[str, list[str]] = {}
         for partition_key, run_id in connection.execute(self._poisoned, {**where, "most": limit}):
-            run_ids.setdefault(partition_key, []).append(run_id)
+            run_ids.setdefault(partition_key, []).append(read_id(run_id))
         return run_ids
 
     def lock_due(self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int) -> list[Any]:
         """Lock and return the due runs in a partition."""
         values = {**where, "partition_key": partition_key, "most": limit}
-        return [row for statement in self._within for row in connection.execute(statement, values)]
+        return [(read_id(row[0]), *row[1:]) for query in self._within for row in connection.execute(query, values)]
 
     def assign(self, connection: Connection, run_ids: Sequence[str], partition_key: str) -> None:
         """Move runs into a partition."""
-        connection.execute(self._assign, {"ids": self._pack(run_ids), "partition_key": partition_key})
+        connection.execute(self._assign, {"ids": self._syntax.pack_ids(run_ids), "partition_key": partition_key})
 
     def keys(
         self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
@@ -263,7 +262,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
 
     def undo_claim(self, connection: Connection, run_ids: Sequence[str]) -> None:
         """Undo a claim made in this transaction, leaving the runs unpartitioned."""
-        connection.execute(self._undo_claim, {"ids": self._pack(run_ids)})
+        connection.execute(self._undo_claim, {"ids": self._syntax.pack_ids(run_ids)})
 
     def _pack(self, values: Sequence[str]) -> Any:
         return self._syntax.pack(values)

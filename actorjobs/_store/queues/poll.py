@@ -96,8 +96,8 @@ UNION ALL {limited}
 UNION ALL SELECT CASE WHEN is_paused THEN 'paused' ELSE 'scaled' END, name, reason, concurrency, NULL
   FROM actorjobs_queues WHERE namespace = :ns AND (is_paused OR concurrency IS NOT NULL)
 UNION ALL SELECT 'limit', name, rule, 0, NULL FROM actorjobs_limit_settings WHERE namespace = :ns
-UNION ALL SELECT 'cancel', id, '', CASE WHEN cancel_forced_at IS NULL THEN 0 ELSE 1 END, NULL FROM actorjobs_runs
-  WHERE claimed_by = :owner AND {RUNNING_SQL} AND cancel_requested_at IS NOT NULL
+UNION ALL SELECT 'cancel', {syntax.id_text}, '', CASE WHEN cancel_forced_at IS NULL THEN 0 ELSE 1 END, NULL
+  FROM actorjobs_runs WHERE claimed_by = :owner AND {RUNNING_SQL} AND cancel_requested_at IS NOT NULL
 UNION ALL SELECT 'reconcile', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE claimed_by = :owner AND {RUNNING_SQL})
 UNION ALL SELECT 'dead', '', '', 0, NULL FROM actorjobs_workers WHERE id = :owner AND died_at IS NOT NULL

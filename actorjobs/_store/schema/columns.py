@@ -1,4 +1,4 @@
-"""Portable column types, and the `among` condition.
+"""Portable column types, and the SQL expressions that depend on them.
 
 Only the dialect in use is imported, because importing all of them takes several
 megabytes.
@@ -6,15 +6,30 @@ megabytes.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
-from typing import Any
+from typing import Any, ClassVar
 
-from sqlalchemy import BigInteger, Boolean, ColumnElement, Dialect, FunctionElement, String, Text, any_, bindparam
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    ColumnElement,
+    Dialect,
+    FunctionElement,
+    String,
+    Text,
+    and_,
+    any_,
+    bindparam,
+)
 from sqlalchemy.ext.compiler import compiles
-from sqlalchemy.types import TypeDecorator, TypeEngine
+from sqlalchemy.sql import operators
+from sqlalchemy.types import BINARY, NullType, TypeDecorator, TypeEngine
+
+from actorjobs._model.run import is_run_id
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
@@ -22,6 +37,9 @@ MICROSECOND = timedelta(microseconds=1)
 # values can only come from writes that bypass the store.
 EARLIEST = datetime(1000, 1, 1, tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
+
+NIL_ID = "00000000-0000-0000-0000-000000000000"
+"""The nil UUID, which sorts before all IDs and is never the ID of a run."""
 
 
 def to_micros(at: datetime, epoch: datetime = EPOCH) -> int:
@@ -36,6 +54,19 @@ def from_micros(micros: int, epoch: datetime = EPOCH) -> datetime:
         return LATEST
     except OverflowError:
         return LATEST if micros > 0 else EARLIEST
+
+
+def to_bytes(text: str) -> bytes:
+    """Convert a valid ID or trace context to its stored form."""
+    return bytes.fromhex(text.replace("-", ""))
+
+
+def read_id(value: Any) -> str:
+    """Convert the driver's value for an ID column to a string."""
+    if type(value) is not bytes:
+        return str(value)
+    digits = value.hex()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 class SchemaAdapter:
@@ -67,6 +98,14 @@ class SchemaAdapter:
 
     A capacity of `None` means the size in the type's parentheses.
     """
+    has_uuid_type = False
+    """Whether the database has a UUID type, whose parameters are strings."""
+    id_text = ""
+    """A template that converts the ID column `{0}` to a canonical string."""
+    id_digits = "lower(hex({0}))"
+    """A template like `id_text`, but without hyphens."""
+    id_aggregate = "{function}({0})"
+    """A template that applies `min` or `max` to the ID column `{0}`."""
     write_timestamp: Callable[[datetime], Any] = staticmethod(to_micros)
     read_timestamp: Callable[[Any], datetime] = staticmethod(from_micros)
 
@@ -81,6 +120,12 @@ class SchemaAdapter:
 
     def serial_type(self) -> TypeEngine[Any]:
         return BigInteger()
+
+    def binary_type(self, size: int) -> TypeEngine[Any]:
+        return BINARY(size)
+
+    def uuid_type(self) -> TypeEngine[Any]:
+        return self.binary_type(Uuid.size)
 
 
 ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)
@@ -155,6 +200,109 @@ class JsonText(LongText):
     cache_ok = True
 
 
+class HexBytes(TypeDecorator[str]):
+    """A string of lowercase hexadecimal digits that is stored as `size` bytes.
+
+    Testing for equality with a malformed string matches no rows. Any other use of one
+    raises `ValueError`.
+
+    SQLite and MySQL compare bytes with text without an error, and find no match. Raw
+    SQL must therefore convert its parameters with `to_bytes`, and its results with
+    `read`.
+    """
+
+    impl = NullType
+    cache_ok = True
+    size: ClassVar[int]
+    is_valid: ClassVar[Callable[[str], object]]
+
+    def __init__(self, strict: bool = True) -> None:
+        super().__init__()
+        self.strict = strict
+
+    @staticmethod
+    def read(value: Any) -> str:
+        """Convert the driver's value to a string."""
+        digits: str = value.hex()
+        return digits
+
+    def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
+        return ADAPTERS[dialect.name].binary_type(self.size)
+
+    def coerce_compared_value(self, op: Any, value: Any) -> Any:
+        return type(self)(strict=False) if op in (operators.eq, operators.in_op) else self
+
+    def _writer(self, dialect: Dialect) -> Callable[[str], Any]:
+        return to_bytes
+
+    def bind_processor(self, dialect: Dialect) -> Any:
+        write, is_valid = self._writer(dialect), type(self).is_valid
+
+        def process(value: str | None) -> Any:
+            if value is not None and is_valid(value):
+                return write(value)
+            if value is not None and self.strict:
+                raise ValueError(f"Expected a valid {type(self).__name__}, got {value[:64]!r}.")
+            return None
+
+        return process
+
+    def result_processor(self, dialect: Dialect, coltype: object) -> Any:
+        read = self.read
+
+        def process(value: Any) -> str | None:
+            return None if value is None else read(value)
+
+        return process
+
+
+class Uuid(HexBytes):
+    """The ID of a run, batch, or message, which sorts like its canonical string.
+
+    Use `id_text` to compare it with a text column.
+    """
+
+    cache_ok = True
+    size = 16
+    is_valid = is_run_id
+    read = staticmethod(read_id)
+
+    def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
+        return ADAPTERS[dialect.name].uuid_type()
+
+    def _writer(self, dialect: Dialect) -> Callable[[str], Any]:
+        return str if ADAPTERS[dialect.name].has_uuid_type else to_bytes
+
+
+class SpanId(HexBytes):
+    """The ID of a span."""
+
+    cache_ok = True
+    size = 8
+    is_valid = re.compile("[0-9a-f]{16}").fullmatch
+
+
+class TraceId(HexBytes):
+    """The ID of a trace."""
+
+    cache_ok = True
+    size = 16
+    is_valid = re.compile("[0-9a-f]{32}").fullmatch
+
+
+class Traceparent(HexBytes):
+    """A W3C `traceparent`: its version, trace ID, span ID, and flags."""
+
+    cache_ok = True
+    size = 26
+    is_valid = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}").fullmatch
+
+    @staticmethod
+    def read(value: Any) -> str:
+        digits = value.hex()
+        return f"{digits[:2]}-{digits[2:34]}-{digits[34:50]}-{digits[50:]}"
+
+
 class Flag(Boolean):
     """A boolean that leaves corrupt values detectable.
 
@@ -175,8 +323,10 @@ def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> Col
     """
     name = "ids" if ids is None else None
     values = list(ids or ())
-    array: ColumnElement[Any] = bindparam(name, values)
-    return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(array))
+    is_id = isinstance(column.type, Uuid)
+    items: Any = bindparam(name, values, expanding=True, type_=Uuid(strict=False) if is_id else None)
+    array: Any = _IdArray(bindparam(name, values, type_=_ValidIds())) if is_id else bindparam(name, values)
+    return _Among(column.in_(items), column == any_(array))
 
 
 class _Among(FunctionElement[bool]):
@@ -187,3 +337,103 @@ class _Among(FunctionElement[bool]):
 def _compile_among(element: _Among, compiler: Any, **options: Any) -> Any:
     as_list, as_array = element.clauses
     return compiler.process(as_array if ADAPTERS[compiler.dialect.name].binds_arrays else as_list, **options)
+
+
+ID_ARRAY_SQL = "CAST(CAST({0} AS text[]) AS uuid[])"
+"""A template that converts the array parameter `{0}` to IDs, if arrays are supported.
+
+The parameter is text, because an array of UUIDs makes asyncpg read the catalog on each
+new connection.
+"""
+
+
+class _ValidIds(TypeDecorator[Collection[str]]):
+    impl = NullType
+    cache_ok = True
+
+    def process_bind_param(self, value: Collection[str] | None, dialect: Dialect) -> list[str]:
+        return list(filter(is_run_id, value or ()))
+
+
+def id_text(column: ColumnElement[str]) -> ColumnElement[str]:
+    """Convert an ID column to a canonical string.
+
+    A comparison with the result can use an index on the other operand, but not one on
+    the ID. There is no inverse, because SQLite lacks `unhex` before version 3.41.
+    """
+    return _IdText(column)
+
+
+def id_digits(column: ColumnElement[str]) -> ColumnElement[str]:
+    """Convert an ID column to 32 lowercase hexadecimal digits."""
+    return _IdDigits(column)
+
+
+def id_ends_with(column: ColumnElement[str], suffix: str) -> ColumnElement[bool]:
+    """Build a condition that an ID's canonical string ends with the suffix."""
+    # The first test is much faster on SQLite, but ignores the positions of hyphens.
+    return and_(id_digits(column).endswith(suffix.replace("-", "")), id_text(column).endswith(suffix))
+
+
+def min_id(column: ColumnElement[str]) -> ColumnElement[str]:
+    """Build an aggregate for the lowest ID. PostgreSQL has no `min` for UUIDs."""
+    return _MinId(column)
+
+
+def max_id(column: ColumnElement[str]) -> ColumnElement[str]:
+    """Build an aggregate for the highest ID. PostgreSQL has no `max` for UUIDs."""
+    return _MaxId(column)
+
+
+class _Template(FunctionElement[str]):
+    """A function of one argument, whose SQL comes from the schema adapter."""
+
+    inherit_cache = True
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        raise NotImplementedError
+
+
+@compiles(_Template)
+def _compile_template(element: _Template, compiler: Any, **options: Any) -> str:
+    [argument] = element.clauses
+    return element.render(ADAPTERS[compiler.dialect.name], compiler.process(argument, **options))
+
+
+class _IdArray(_Template):
+    inherit_cache = True
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return ID_ARRAY_SQL.format(argument)
+
+
+class _IdText(_Template):
+    inherit_cache = True
+    type = String()
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return adapter.id_text.format(argument)
+
+
+class _IdDigits(_Template):
+    inherit_cache = True
+    type = String()
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return adapter.id_digits.format(argument)
+
+
+class _MinId(_Template):
+    inherit_cache = True
+    type = Uuid()
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return adapter.id_aggregate.format(argument, function="min")
+
+
+class _MaxId(_Template):
+    inherit_cache = True
+    type = Uuid()
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return adapter.id_aggregate.format(argument, function="max")

@@ -15,7 +15,19 @@ from typing import Any, TypeAlias
 
 from sqlalchemy import BigInteger, Column, ColumnElement, Double, Index, Integer, MetaData, SmallInteger, Table, text
 
-from actorjobs._store.schema.columns import Flag, JsonText, LongText, Serial, ShortText, UtcDateTime
+from actorjobs._store.schema.columns import (
+    NIL_ID,
+    Flag,
+    JsonText,
+    LongText,
+    Serial,
+    ShortText,
+    SpanId,
+    TraceId,
+    Traceparent,
+    UtcDateTime,
+    Uuid,
+)
 
 HEAD = "0001"
 """The schema version that this release requires."""
@@ -31,7 +43,8 @@ VERSION_TABLE = "actorjobs_schema"
 
 metadata = MetaData()
 
-STARTED_DIGEST = "replace(unique_digest, 'q', id)"
+# The digests are templates, in which `{id}` stands for the run's ID as text.
+STARTED_DIGEST = "CASE WHEN unique_digest IS NOT NULL THEN replace(unique_digest, 'q', {id}) END"
 """The unique digest of a run that has started.
 
 If a run is unique only while it is waiting, its digest ends in `q`. Starting the run
@@ -49,7 +62,7 @@ replaces it.
 """
 
 WAITING_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL WHEN {HAS_STEPS_SQL} THEN unique_digest
-  ELSE replace(unique_digest, id, 'q') END"""
+  ELSE replace(unique_digest, {{id}}, 'q') END"""
 """The unique digest of a requeued run, which reacquires its unique key."""
 
 FINISHED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL ELSE {STARTED_DIGEST} END"
@@ -112,7 +125,7 @@ def as_indexed(condition: str) -> Any:
 runs = Table(
     "actorjobs_runs",
     metadata,
-    Column("id", ShortText(36), primary_key=True),
+    Column("id", Uuid, primary_key=True),
     Column("namespace", ShortText(64), nullable=False),
     Column("tenant", ShortText(128), nullable=False, server_default=""),
     Column("job", ShortText(128), nullable=False),
@@ -128,14 +141,14 @@ runs = Table(
     Column("tags", JsonText),
     Column("meta", JsonText),
     Column("script", LongText),
-    Column("traceparent", ShortText(64)),
+    Column("traceparent", Traceparent),
     Column("tracestate", LongText),
     Column("baggage", LongText),
-    Column("parent", ShortText(36)),
-    Column("batch", ShortText(44)),
-    Column("replay_of", ShortText(36)),
-    Column("replayed_as", ShortText(36)),
-    Column("input_from", ShortText(36)),  # The run whose result was merged into the payload, as in a chain.
+    Column("parent", Uuid),
+    Column("batch", ShortText(44)),  # Text, because a callback has a prefix such as `then:`.
+    Column("replay_of", Uuid),
+    Column("replayed_as", Uuid),
+    Column("input_from", Uuid),  # The run whose result was merged into the payload, as in a chain.
     Column("deduplication_key", ShortText(255)),
     Column("idempotency_key", ShortText(255)),
     Column("fingerprint", ShortText(200)),
@@ -237,7 +250,7 @@ _add_partial_index(
 attempts = Table(
     "actorjobs_attempts",
     metadata,
-    Column("run_id", ShortText(36), primary_key=True),
+    Column("run_id", Uuid, primary_key=True),
     Column("number", Integer, primary_key=True),
     Column("outcome", ShortText(16), nullable=False),
     Column("next_state", ShortText(16), nullable=False),
@@ -246,14 +259,14 @@ attempts = Table(
     Column("worker", ShortText(64)),
     Column("actor", ShortText(160)),
     Column("error", LongText),
-    Column("span_id", ShortText(16)),
-    Column("trace_id", ShortText(32)),
+    Column("span_id", SpanId),
+    Column("trace_id", TraceId),
 )
 
 steps = Table(
     "actorjobs_steps",
     metadata,
-    Column("run_id", ShortText(36), primary_key=True),
+    Column("run_id", Uuid, primary_key=True),
     Column("name", ShortText(255), primary_key=True),
     Column("kind", ShortText(16), nullable=False),
     Column("state", ShortText(16), nullable=False),
@@ -266,7 +279,7 @@ steps = Table(
     Column("checkpoint", LongText),
     Column("hidden_fields", LongText),
     Column("source", ShortText(100)),
-    Column("other_run", ShortText(36)),
+    Column("other_run", Uuid),
     Column("due_at", UtcDateTime),
     Column("started_at", UtcDateTime),
     Column("at", UtcDateTime, nullable=False),
@@ -276,10 +289,10 @@ steps = Table(
 waits = Table(
     "actorjobs_waits",
     metadata,
-    Column("run_id", ShortText(36), primary_key=True),
+    Column("run_id", Uuid, primary_key=True),
     Column("name", ShortText(255), primary_key=True),
     Column("source", ShortText(100), primary_key=True),
-    Column("awaited_id", ShortText(36)),
+    Column("awaited_id", Uuid),
     Column("state", ShortText(16), nullable=False),
     Index(
         "actorjobs_waits_awaited", "awaited_id", info={"where": "awaited_id IS NOT NULL", "fallback": ("awaited_id",)}
@@ -302,9 +315,9 @@ KEEPS_RESULT = "done"
 messages = Table(
     "actorjobs_messages",
     metadata,
-    Column("id", ShortText(36), primary_key=True),
+    Column("id", Uuid, primary_key=True),
     Column("namespace", ShortText(64), nullable=False),
-    Column("recipient_id", ShortText(36), nullable=False),
+    Column("recipient_id", Uuid, nullable=False),
     Column("tenant", ShortText(128), nullable=False, server_default=""),
     Column("job", ShortText(128), nullable=False),
     Column("run_key", ShortText(255)),
@@ -338,17 +351,17 @@ message with a `key` keeps only that key, and expires too. A ciphertext is bound
 message's own ID, so that the message can move to a replay.
 """
 
-NO_RECIPIENT = ""
+NO_RECIPIENT = NIL_ID
 
 HAS_WAITS_SQL = f"""(EXISTS (SELECT 1 FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}')
-  OR EXISTS (SELECT 1 FROM actorjobs_messages WHERE recipient_id = '{NO_RECIPIENT}'))"""
+  OR EXISTS (SELECT 1 FROM actorjobs_messages WHERE run_key IS NOT NULL))"""
 """The condition that a sweep may find a run to wake."""
 
 events = Table(
     "actorjobs_events",
     metadata,
     Column("id", Serial, primary_key=True, autoincrement=True),
-    Column("run_id", ShortText(36), nullable=False),
+    Column("run_id", Uuid, nullable=False),
     Column("at", UtcDateTime, nullable=False),
     Column("event", ShortText(32), nullable=False),
     Column("state", ShortText(16), nullable=False),
@@ -360,8 +373,8 @@ events = Table(
 dependencies = Table(
     "actorjobs_dependencies",
     metadata,
-    Column("depends_on_id", ShortText(36), primary_key=True),
-    Column("dependent_id", ShortText(36), primary_key=True),
+    Column("depends_on_id", Uuid, primary_key=True),
+    Column("dependent_id", Uuid, primary_key=True),
     Column("input_fields", LongText),
     Index("actorjobs_dependencies_dependent", "dependent_id"),
 )
@@ -374,12 +387,13 @@ batch needs no rows for its own members, only for existing runs that were added 
 batches = Table(
     "actorjobs_batches",
     metadata,
-    Column("id", ShortText(36), primary_key=True),
+    Column("id", Uuid, primary_key=True),
     Column("namespace", ShortText(64), nullable=False),
     Column("tenant", ShortText(128), nullable=False, server_default=""),
     Column("name", ShortText(128), nullable=False),
     Column("key", ShortText(255)),
-    Column("parent", ShortText(36)),
+    Column("filler_id", Uuid),
+    Column("parent", Uuid),
     Column("state", ShortText(16), nullable=False),
     Column("then_calls", LongText),
     Column("catch_calls", LongText),
@@ -403,6 +417,9 @@ and `catch` callbacks fire only once, after which their column is an empty list.
 `finally_` callbacks fire every time the batch finishes, and `finally_at` records when
 they fired after the batch last finished.
 
+`filler_id` is the run whose handler fills the batch. `key` starts with the same ID, but
+as text, which cannot be joined with the runs.
+
 A batch does not change state before `held_until`, which is set while many of its runs
 are being retried. `deleted_done` and `deleted_failed` count deleted runs that still
 contribute to the batch's progress.
@@ -420,7 +437,7 @@ workers = Table(
     Column("started_at", UtcDateTime, nullable=False),
     Column("last_heartbeat_at", UtcDateTime, nullable=False),
     Column("died_at", UtcDateTime),
-    Column("blocking_run_id", ShortText(36)),
+    Column("blocking_run_id", Uuid),
     Column("loop_lag", Double, nullable=False, server_default=text("0")),
     Column("schedules", ShortText(16)),
     Column("queues", LongText),
@@ -460,7 +477,7 @@ schedules = Table(
     Column("due_at", UtcDateTime),
     Column("reason", LongText),
     Column("last_tick_at", UtcDateTime),
-    Column("last_run", ShortText(36)),
+    Column("last_run", Uuid),
     Column("missed", Integer, nullable=False, server_default="0"),
     Column("last_error", LongText),
     Index("actorjobs_schedules_due", "namespace", "due_at"),

@@ -11,6 +11,7 @@ from sqlalchemy import Connection, func, select
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.records import ErrorGroup
+from actorjobs._store.schema.columns import id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.statistics import floor
@@ -42,7 +43,7 @@ class ErrorGroups(Repository):
         count = func.count()
         stats: dict[str, dict[RunState, tuple[int, str, str]]] = {}
         for state in FAILING:
-            query = select(name, count, func.min(runs.c.id), func.max(runs.c.id))
+            query = select(name, count, min_id(runs.c.id), max_id(runs.c.id))
             query = query.where(*conditions, runs.c.state == state.value).group_by(name)
             rows: Any = connection.execute(self._with_index_hint(query))
             for group, number, first, last in rows:
@@ -70,11 +71,11 @@ class ErrorGroups(Repository):
     @reads
     def recent_counts(self, connection: Connection, among: RunFilter = ALL) -> Mapping[str, Mapping[datetime, int]]:
         """Count each group's runs dispatched in the last day, in half-hour buckets."""
-        min_id = _min_id_at(self._context.now(connection) - timedelta(days=1))
-        time_prefix = func.substr(runs.c.id, 1, _TIME_DIGITS)
+        first_id = _min_id_at(self._context.now(connection) - timedelta(days=1))
+        time_prefix = func.substr(id_digits(runs.c.id), 1, _TIME_DIGITS)
         counts: dict[str, dict[datetime, int]] = {}
         for state in FAILING:
-            conditions = (build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.id >= min_id)
+            conditions = (build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.id >= first_id)
             query = select(runs.c.error_group, time_prefix, func.count()).where(
                 *conditions, runs.c.state == state.value
             )
@@ -93,7 +94,7 @@ class ErrorGroups(Repository):
 def _min_id_at(at: datetime) -> str:
     """Return a lower bound for the IDs that were generated at or after this time."""
     digits = f"{int(at.timestamp() * 1000):012x}"
-    return f"{digits[:8]}-{digits[8:]}"
+    return f"{digits[:8]}-{digits[8:]}-0000-0000-000000000000"
 
 
 def _build_group(

@@ -11,7 +11,6 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
@@ -21,6 +20,7 @@ from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import RunCounts, RunPage
+from actorjobs._store.schema.columns import id_ends_with, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import build_condition
@@ -74,8 +74,8 @@ class Scan:
         results: list[Run] = []
         last = await self._search(self._load, lambda: limit + 1 - len(results), results.extend, cursor, seconds)
         if len(results) > limit:
-            return RunPage(runs=results[:limit], cursor=cursor_after(results[limit - 1].id))
-        return RunPage(runs=results, cursor=None if last is None else cursor_after(last))
+            return RunPage(runs=results[:limit], cursor=results[limit - 1].id)
+        return RunPage(runs=results, cursor=last)
 
     async def counts(self, *, limit: int, seconds: float | None = None) -> RunCounts:
         """Count the first `limit` matching runs."""
@@ -98,7 +98,7 @@ class Scan:
 
         def read(connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[str]:
             # The subquery is an index-only scan.
-            ids = select(runs.c.id).where(*conditions, runs.c.id.endswith(suffix))
+            ids = select(runs.c.id).where(*conditions, id_ends_with(runs.c.id, suffix))
             query = select(runs.c.id).where(self._matches, runs.c.id.in_(ids)).order_by(self._order).limit(remaining)
             return connection.execute(query).scalars().all()
 
@@ -157,7 +157,7 @@ class Scan:
         """
         conditions = (*self._index_conditions(), self._is_after(after))
         window = self._select_first_ids(size, conditions).subquery()
-        bounds = select(func.min(window.c.id), func.max(window.c.id), func.count())
+        bounds = select(min_id(window.c.id), max_id(window.c.id), func.count())
 
         def work(connection: Connection) -> tuple[Sequence[T], str | None]:
             lowest, highest, count = connection.execute(bounds).one()
@@ -268,20 +268,8 @@ class Scan:
         return connection.execute(select(*first.c, func.count()).group_by(*first.c)).all()
 
 
-def cursor_after(run_id: str) -> str:
-    """Return the cursor for a page that ends with this run.
-
-    The cursor is the run's ID. A corrupt row can have any text as its ID, so such an ID
-    is hex-encoded.
-    """
-    return run_id if is_run_id(run_id) else f"~{run_id.encode().hex()}"
-
-
 def check_cursor(cursor: object) -> str | None:
-    """Return the run ID in a cursor, raising `InvalidOption` if it is malformed."""
+    """Return a cursor, which is a run ID, raising `InvalidOption` if it is malformed."""
     if cursor is None or (isinstance(cursor, str) and is_run_id(cursor)):
         return cursor
-    with suppress(ValueError):
-        if isinstance(cursor, str) and cursor.startswith("~"):
-            return bytes.fromhex(cursor[1:]).decode()
     raise InvalidOption("Invalid cursor. Pass the cursor of a previous page, or omit it to start from the first page.")

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Final
 
 from sqlalchemy import Connection
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import WAITING
+from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
 from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
-START_SQL: Final = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
-  claimed_by = :owner, attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}"""
+
+def start_sql(syntax: SqlSyntax) -> str:
+    """Return the statement that starts runs, without its `WHERE` clause."""
+    return f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
+  claimed_by = :owner, attempted_at = NULL, progress = NULL,
+  unique_digest = {STARTED_DIGEST.format(id=syntax.id_text)}"""
 
 
 class ClaimById:
@@ -23,24 +27,24 @@ class ClaimById:
 
     def __init__(self, syntax: SqlSyntax) -> None:
         self._syntax = syntax
-        has_id = syntax.in_list.format(column="id", name="ids")
+        start = start_sql(syntax)
         # Filter by ID alone, or PostgreSQL may pick another index.
-        locked_runs = f"FROM actorjobs_runs WHERE {has_id} {syntax.skip_locked}"
+        locked_runs = f"FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
         self._select = statement(syntax, f"SELECT {CLAIMED_SQL}, state {locked_runs}")
-        self._start = statement(syntax, f"{START_SQL} WHERE {has_id}")
+        self._start = statement(syntax, f"{start} WHERE {syntax.in_ids}")
         self._select_and_start = statement(
             syntax,
-            f"\n{START_SQL} WHERE id = ANY (ARRAY(SELECT id {locked_runs})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}",
+            f"\n{start} WHERE id = ANY (ARRAY(SELECT id {locked_runs})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}",
         )
 
     def claim(self, connection: Connection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
         """Claim the runs that are still waiting and are not locked elsewhere."""
         if not run_ids:
             return []
-        values = {"ids": self._syntax.pack(run_ids), "owner": owner, "at": now}
+        values = {"ids": self._syntax.pack_ids(run_ids), "owner": owner, "at": now}
         if self._syntax.has_returning:
             return [row_to_claim(row) for row in connection.execute(self._select_and_start, values)]
         rows = [row for row in connection.execute(self._select, {"ids": values["ids"]}) if row[-1] in WAITING]
         if rows:
-            connection.execute(self._start, values | {"ids": self._syntax.pack([row.id for row in rows])})
+            connection.execute(self._start, values | {"ids": self._syntax.pack_ids([read_id(row.id) for row in rows])})
         return [waiting_row_to_claim(row, owner, now, self._syntax.to_datetime) for row in rows]

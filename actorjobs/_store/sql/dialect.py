@@ -116,7 +116,7 @@ class Dialect(ABC):
         """
         held = self.running_attempts(connection, [row["run_id"] for row in rows], lock=True)
         owned = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
-        run_id = bindparam("of_run", type_=String)
+        run_id = bindparam("of_run", type_=runs.c.id.type)
         text = bindparam("text", type_=String)
         for name in ("progress", "checkpoint"):
             updates = [{"of_run": row["run_id"], "text": row[name]} for row in owned if row[name] is not None]

@@ -19,7 +19,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import Envelope, is_run_id
-from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, ShortText
+from actorjobs._store.schema.columns import EPOCH, NIL_ID, JsonText, LongText, ShortText, Traceparent
 from actorjobs._store.schema.tables import runs
 from actorjobs.errors import ActorJobsError, InvalidOption
 
@@ -62,8 +62,6 @@ _MAX_SECONDS = 100 * 365 * 86400.0
 
 unstorable = re.compile("[\x00\ud800-\udfff]").search
 """Search for characters that some databases reject: NUL and lone surrogates."""
-may_be_id = re.compile("[^\x00\ud800-\udfff]{0,36}").fullmatch
-"""Match any string that could be a stored run ID, even in a corrupt row."""
 
 
 def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
@@ -97,8 +95,13 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     joined = "".join(texts)
     if "\0" in joined or not joined.isascii() or any(map(gt, map(len, texts), _MAX_LENGTHS)):
         _check_texts(texts)
-    if not is_run_id(envelope.id):
-        raise InvalidOption("An envelope's id must be a lowercase UUID. Omit it to have one generated.")
+    if not is_run_id(envelope.id) or envelope.id == NIL_ID:
+        raise InvalidOption("An envelope's id must be a lowercase UUID other than nil. Omit it to have one generated.")
+    for name in ("parent", "replay_of"):
+        if fields[name] is not None and not is_run_id(fields[name]):
+            raise InvalidOption(f"An envelope's {name} must be a run ID, which is a lowercase UUID.")
+    if envelope.traceparent is not None and not Traceparent.is_valid(envelope.traceparent):
+        raise InvalidOption("traceparent is not a valid W3C trace context. Omit it to generate a new trace.")
     if envelope.priority not in range(10):
         raise InvalidOption(f"priority must be between 0 and 9, got {envelope.priority}.")
     if not 0 <= envelope.version <= _MAX_INTEGER or not 0 <= envelope.max_attempts <= _MAX_INTEGER:

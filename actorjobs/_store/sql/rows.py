@@ -29,13 +29,39 @@ from actorjobs._model.journal import Entry, MessageState, StepKind, StepState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, parse_trace_id
 from actorjobs._store.records import RunSummary, WorkerMetadata
-from actorjobs._store.schema.columns import EARLIEST, LATEST, JsonText, LongText, ShortText, UtcDateTime
+from actorjobs._store.schema.columns import (
+    EARLIEST,
+    LATEST,
+    HexBytes,
+    JsonText,
+    LongText,
+    ShortText,
+    UtcDateTime,
+    to_bytes,
+)
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs.errors import PayloadInvalid
 
 Row: TypeAlias = Mapping[Any, Any]
 """A row, keyed by column name."""
+
+
+@cache
+def _binary_columns(table: Table) -> Sequence[str]:
+    return [sys.intern(f"{column.name}") for column in table.columns if isinstance(column.type, HexBytes)]
+
+
+def pack_row(table: Table, row: dict[str, Any]) -> dict[str, Any]:
+    """Convert a row's valid IDs and trace context to bytes in place, and return it.
+
+    Raw SQL needs this on databases without a UUID type.
+    """
+    for name in _binary_columns(table):
+        if text := row.get(name):
+            row[name] = to_bytes(text)
+    return row
+
 
 # --- corruption ------------------------------------------------------------------------------------------------------
 
@@ -75,7 +101,7 @@ def _build_rules(table: Table) -> Mapping[str, _Rule]:
         match column.type:
             case UtcDateTime():
                 rule = _Rule(nullable, datetime, LATEST, EARLIEST, LATEST)
-            case ShortText() | LongText():
+            case ShortText() | LongText() | HexBytes():
                 choices, fallback = _ENUM_COLUMNS.get((table.name, column.name), ((), ""))
                 rule = _Rule(nullable, str, fallback, choices=frozenset(map(str, choices)) or None)
             case Double():
@@ -153,11 +179,22 @@ CLAIMED_SQL = ", ".join("nullif(tenant, '') AS tenant" if name == "tenant" else 
 """The select list that `row_to_claim` expects."""
 _TIMESTAMP_FIELDS = [name for name, column in CLAIM_COLUMNS.items() if isinstance(runs.c[column].type, UtcDateTime)]
 _INTEGER_FIELDS = [name for name, column in CLAIM_COLUMNS.items() if isinstance(runs.c[column].type, Integer)]
+_BINARY_FIELDS = [
+    (name, kind.read) for name, column in CLAIM_COLUMNS.items() if isinstance(kind := runs.c[column].type, HexBytes)
+]
 
 
 def row_to_claim(row: Sequence[Any]) -> Claim:
-    """Build a claim from a row that begins with the columns of `CLAIMED_SQL`."""
-    return Claim(**dict(zip(CLAIM_COLUMNS, row, strict=False)))
+    """Build a claim from a raw SQL row that begins with the columns of `CLAIMED_SQL`."""
+    return Claim(**_read_claim(row))
+
+
+def _read_claim(row: Sequence[Any]) -> dict[str, Any]:
+    values = dict(zip(CLAIM_COLUMNS, row, strict=False))
+    for name, read in _BINARY_FIELDS:
+        if values[name] is not None:
+            values[name] = read(values[name])
+    return values
 
 
 def waiting_row_to_claim(
@@ -171,7 +208,9 @@ def waiting_row_to_claim(
         TypeError: The row is corrupt. For example, SQLite allows text in an integer
             column.
     """
-    values = dict(zip(CLAIM_COLUMNS, row, strict=False))
+    values = _read_claim(row)
+    if bytes in map(type, values.values()):
+        raise TypeError("A text column of the run has a binary value.")
     if not -MAX_INTEGER < sum([values[name] for name in _INTEGER_FIELDS]) < MAX_INTEGER:
         raise TypeError("An integer column of the run is out of range.")
     values |= {"owner": owner, "attempt": values["attempt"] + 1, "claimed_at": now}

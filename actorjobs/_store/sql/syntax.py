@@ -21,12 +21,18 @@ class SqlSyntax:
     now: str
     in_list: str
     """A template that tests whether `{column}` is in the list parameter `{name}`."""
+    in_ids: str
+    """A condition that `id` is in the list parameter `ids`."""
+    id_text: str
+    """An expression for `id` as a canonical string."""
     version: str
     """An expression for the newest version of `job` in the JSON `:versions`."""
     add_keys: str
     """A statement that inserts any missing limit keys from the JSON array `:new`."""
     pack: Callable[[Sequence[str]], Any]
     """A function that converts a list to a parameter for `in_list`."""
+    pack_ids: Callable[[Sequence[str]], Any]
+    """A function that converts valid IDs to the parameter for `in_ids`."""
     to_datetime: Callable[[Any], datetime]
     """A function that converts the driver's timestamps to `datetime`."""
     is_waiting: tuple[str, ...] = (WAITING_SQL,)
@@ -59,7 +65,7 @@ class SqlSyntax:
         """Build a text statement.
 
         The parameters `ids`, `jobs`, `keys`, `queues`, and `limited` are lists, whose
-        values must come from `pack`.
+        values must come from `pack` or `pack_ids`.
         """
         names = [
             name for name in ("ids", "jobs", "keys", "queues", "limited") if self.expands_lists and f":{name}" in sql

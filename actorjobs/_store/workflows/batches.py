@@ -54,7 +54,7 @@ from actorjobs._model.run import (
 )
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.records import BatchFlow
-from actorjobs._store.schema.columns import UtcDateTime, among
+from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.new_rows import envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
@@ -116,8 +116,8 @@ class BatchStore(Repository):
         existing = None if key is None else connection.execute(query).first()
         # A handler's batch may have a different parent, because the handler's run may
         # have moved to another batch since.
-        is_from_handler = key is not None and is_run_id(key[:RUN_ID_LENGTH])
-        if existing is not None and existing.parent != parent and not is_from_handler:
+        filler_id = key[:RUN_ID_LENGTH] if key is not None and is_run_id(key[:RUN_ID_LENGTH]) else None
+        if existing is not None and existing.parent != parent and filler_id is None:
             raise RunStateConflict(
                 f"Batch {existing.id} has the same name and key but a different parent. Use another key."
             )
@@ -128,7 +128,7 @@ class BatchStore(Repository):
             for error in check_batches_open(self._context, connection, [parent]).values():
                 raise error
         new: dict[str, Any] = identity | {"id": batch_id, "parent": parent, "state": BatchState.OPEN.value}
-        new["created_at"] = self._context.now(connection)
+        new |= {"filler_id": filler_id, "created_at": self._context.now(connection)}
         connection.execute(self._context.dialect.insert_or_ignore(batches), [new])
         return batch_id if key is None else connection.execute(query).scalar() or batch_id
 
@@ -245,7 +245,7 @@ class BatchStore(Repository):
         """List batches, newest first, starting after the ID `cursor`."""
         conditions = [] if name is None else [batches.c.name == name]
         if cursor is not None:
-            conditions.append(batches.c.id < cursor)
+            conditions.append((batches.c.id if is_run_id(cursor) else id_text(batches.c.id)) < cursor)
         return await self._list(*conditions, limit=limit)
 
     async def list_children(self, batch_id: str, limit: int) -> Sequence[BatchInfo]:
@@ -345,7 +345,7 @@ def _count_members(connection: Connection, ids: Sequence[str]) -> dict[str, dict
         return query.add_columns(batch, state, func.count()).where(batch.in_(ids)).group_by(batch, state)
 
     def read_counter(state: RunState, counter: ColumnElement[Any]) -> Any:
-        return select(batches.c.id, literal(state.value), counter.cast(Integer)).where(batches.c.id.in_(ids))
+        return select(id_text(batches.c.id), literal(state.value), counter.cast(Integer)).where(batches.c.id.in_(ids))
 
     # A deletion moves runs into the batch's counters, so one statement must read both.
     members: Any = union_all(
@@ -409,6 +409,8 @@ def check_batches_open(
 
 _inner = batches.alias("inner_batches")
 _other = runs.alias("other_runs")
+_BATCH_TEXT = id_text(batches.c.id)
+"""The ID of a batch, in the form that `runs.batch` has."""
 
 
 def _has_runs(states: Iterable[RunState]) -> ColumnElement[bool]:
@@ -420,21 +422,21 @@ def _has_runs(states: Iterable[RunState]) -> ColumnElement[bool]:
     """
     adopted = select(dependencies.c.depends_on_id).join(_other, _other.c.id == dependencies.c.depends_on_id)
     return or_(
-        exists().where(runs.c.batch == batches.c.id, runs.c.state.in_(["", *states])),
+        exists().where(runs.c.batch == _BATCH_TEXT, runs.c.state.in_(["", *states])),
         adopted.where(dependencies.c.dependent_id == batches.c.id, _other.c.state.in_(list(states))).exists(),
     )
 
 
 def _has_called(states: Iterable[RunState]) -> ColumnElement[bool]:
     """Build the SQL condition that a batch has callback runs in these states."""
-    batch_values = [literal(f"{kind}:") + batches.c.id for kind in CALLBACKS]
+    batch_values = [literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS]
     return exists().where(runs.c.batch.in_(batch_values), runs.c.state.in_(["", *states]))
 
 
 _filler = runs.alias("filler")
 _IS_ABANDONED = and_(
     batches.c.sealed_at.is_(None),
-    exists().where(_filler.c.id == func.substr(batches.c.key, 1, RUN_ID_LENGTH), _filler.c.state.in_(sorted(TERMINAL))),
+    exists().where(_filler.c.id == batches.c.filler_id, _filler.c.state.in_(sorted(TERMINAL))),
 )
 """The SQL condition that a batch is unsealed but the run filling it has finished.
 
@@ -536,7 +538,7 @@ _MAY_ADVANCE = (
 def find_pending_actions(connection: Connection, namespace: str, limit: int, now: datetime) -> dict[str, BatchAction]:
     """Find the batches that have a pending action, stopping once `limit` is reached."""
     actions: dict[str, BatchAction] = {}
-    after = ""
+    after = NIL_ID
     while len(actions) < limit:
         ids = connection.execute(_MAY_ADVANCE, {"namespace": namespace, "after": after}).scalars().all()
         if not ids:
@@ -632,7 +634,7 @@ def transfer_batches(context: StoreContext, connection: Connection, old_id: str,
     """
     conditions = batches.c.namespace == context.namespace, batches.c.key.between(f"{old_id}:", f"{old_id}:~")
     rest = func.substr(batches.c.key, RUN_ID_LENGTH + 1, type_=String)
-    connection.execute(update(batches).where(*conditions).values(key=literal(new_id) + rest))
+    connection.execute(update(batches).where(*conditions).values(key=literal(new_id) + rest, filler_id=new_id))
 
 
 def _reopen_for_filling(connection: Connection, batch_id: str) -> None:
@@ -648,7 +650,7 @@ def detach_batches(connection: Connection, ids: Sequence[str]) -> None:
 
     If a handler repeats the steps that created these batches, it gets new batches.
     """
-    key = func.substr(batches.c.key, 1, RUN_ID_LENGTH, type_=String) + literal(":") + batches.c.id
+    key = func.substr(batches.c.key, 1, RUN_ID_LENGTH, type_=String) + literal(":") + _BATCH_TEXT
     connection.execute(update(batches).where(among(batches.c.id, ids)).values(key=key, parent=None))
 
 
@@ -695,7 +697,8 @@ def _add_deleted(connection: Connection, batch_id: str, column: str, count: int,
 
 def _shared_runs(context: StoreContext, tenant: str) -> Any:
     """Select a tenant's unsuccessful runs in batches that the tenant does not own."""
-    is_shared = exists().where(batches.c.id == runs.c.batch, batches.c.tenant != tenant)
+    of_others = select(_BATCH_TEXT).where(batches.c.namespace == context.namespace, batches.c.tenant != tenant)
+    is_shared = runs.c.batch.in_(of_others)
     is_unsuccessful = runs.c.state.in_([*FAILED, *sorted(WAITING)])
     query = select(runs.c.id, runs.c.batch)
     return query.where(runs.c.namespace == context.namespace, runs.c.tenant == tenant, is_unsuccessful, is_shared)
@@ -705,7 +708,7 @@ def _is_awaited() -> ColumnElement[bool]:
     """Build the SQL condition that an outside run depends on a batch or its runs."""
     member = runs.alias("member")
     dependent = runs.alias("dependent")
-    batch_values = [batches.c.id, *(literal(f"{kind}:") + batches.c.id for kind in CALLBACKS)]
+    batch_values = [_BATCH_TEXT, *(literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS)]
     elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in(batch_values))
     is_outside = (
         exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
@@ -735,13 +738,12 @@ def purge_batches(
     """
     parent = batches.alias("around")
     has_parent = exists().where(parent.c.id == batches.c.parent)
-    filler = func.substr(batches.c.key, 1, RUN_ID_LENGTH)  # See `ContextInternals.next_batch_key`.
     deleted = 0
     for state, moment in until.items():
         ended = (batches.c.namespace == context.namespace, batches.c.state == state.value, batches.c.ended_at < moment)
         old = (
             select(batches.c.id)
-            .where(*ended, ~has_parent, ~_IS_AWAITED, ~is_active_parent(filler, batches.c.created_at))
+            .where(*ended, ~has_parent, ~_IS_AWAITED, ~is_active_parent(batches.c.filler_id, batches.c.created_at))
             .limit(1)
             .with_for_update(skip_locked=True, of=batches)
         )

@@ -27,7 +27,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.records import Dependency, RunSummary, UnblockResult
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.rows import Row, row_to_summary
 from actorjobs._store.workflows import transitions as changes
@@ -126,7 +126,7 @@ class DependencyStore(Repository):
             lambda connection: list(connection.execute(_FIRST_ROWS)), only="one statement"
         )
         if len(first) < SMALL_TABLE_ROWS:
-            ended = {row[0] for row in first}.intersection(ended)
+            ended = {read_id(row[0]) for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return UnblockResult()
         signal = partial(signal_waits, self._context, ended=ended)

@@ -19,7 +19,7 @@ from actorjobs._model.journal import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, row_to_run, sanitize_row
@@ -136,7 +136,8 @@ class Inbox(Repository):
     @reads
     def list_early(self, connection: Connection, tenant: str, after: str = "") -> list[tuple[RunKey, MessageRecord]]:
         """Return a page of a tenant's messages that have no run yet, in ID order."""
-        query = select(messages).where(*self._is_early(tenant), messages.c.id > after).order_by(messages.c.id)
+        is_later = messages.c.id > (after or NIL_ID)
+        query = select(messages).where(*self._is_early(tenant), is_later).order_by(messages.c.id)
         rows = [sanitize_row(messages, row)[0] for row in self._context.fetch_all(connection, query.limit(BATCH_SIZE))]
         return [(RunKey(job=row["job"], key=row["run_key"], tenant=tenant), _row_to_record(row)) for row in rows]
 

@@ -49,7 +49,7 @@ def check_dependencies(
     batch_ids = {parse_batch_id(envelope.batch) for envelope in envelopes if envelope.batch is not None}
     closed = check_batches_open(context, connection, batch_ids) if batch_ids else {}
     external_ids = {after.id for envelope in envelopes for after in envelope.after} - {
-        envelope.id for envelope in envelopes
+        envelope.id for envelope in envelopes if is_run_id(envelope.id)
     }
     missing = (
         external_ids - _existing_ids(context, connection, list(filter(is_run_id, external_ids)))

@@ -18,7 +18,7 @@ from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext, record_event, update_run
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
@@ -169,7 +169,7 @@ def substitute(context: StoreContext, connection: Connection, old: Row, new: Row
     update_run(connection, old, replayed_as=new["id"], error_group=None, batch=None)
     if old["batch"] is not None:
         add_to_batch(context, connection, old["batch"], new["id"])
-    new_dependents = select(dependencies.c.dependent_id).where(dependencies.c.depends_on_id == new["id"])
+    new_dependents = select(id_text(dependencies.c.dependent_id)).where(dependencies.c.depends_on_id == new["id"])
     new_batch = select(runs.c.batch).where(runs.c.id == new["id"], runs.c.batch.is_not(None))
     # A run or batch that already depends on `new` must not get a second dependency on it.
     already_dependent = connection.execute(new_dependents.union_all(new_batch)).scalars().all()

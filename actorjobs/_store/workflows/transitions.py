@@ -6,15 +6,15 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, select, text, update
+from sqlalchemy import Connection, select, update
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
-from actorjobs._store.context import record_event, sanitize_text
-from actorjobs._store.schema.tables import FINISHED_DIGEST, dependencies, runs
+from actorjobs._store.context import finished_digest, record_event, sanitize_text
+from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row, from_json
 from actorjobs._store.workflows.batches import reopen_batches
@@ -72,7 +72,7 @@ def _finish(
         state=state.value,
         finished_at=now,
         reason=sanitize_text(reason),
-        unique_digest=text(FINISHED_DIGEST),
+        unique_digest=finished_digest(connection),
     )
     record_event(connection, rows, state.value, state, now, reason, by)
 

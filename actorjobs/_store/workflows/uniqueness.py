@@ -24,6 +24,7 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
 from actorjobs._store.context import StoreContext, fence_conditions, record_event, update_run
+from actorjobs._store.schema.columns import id_text
 from actorjobs._store.schema.tables import attempts, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
@@ -223,7 +224,7 @@ def yield_to_newer_run(fence: Fence, connection: Connection) -> bool:
     current = runs
     other = runs.alias()
     same_scope = (other.c[name] == current.c[name] for name in ("namespace", "tenant", "job"))
-    holds_key = other.c.unique_digest == func.replace(current.c.unique_digest, current.c.id, "q")
+    holds_key = other.c.unique_digest == func.replace(current.c.unique_digest, id_text(current.c.id), "q")
     query = (
         select(current.c.id)
         .join(other, and_(*same_scope, holds_key, other.c.id != current.c.id))

@@ -17,11 +17,10 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
-from actorjobs._model.run import RunState, describe_state
+from actorjobs._model.run import RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
-from actorjobs._store.sql.new_rows import may_be_id
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
 from actorjobs._store.workflows.successors import find_current_holder
@@ -76,7 +75,7 @@ class WaitGroup:
 
         def load(ids: Collection[str]) -> dict[str, Row]:
             query = select(*runs.c[*_AWAITED_COLUMNS]).where(
-                runs.c.namespace == context.namespace, among(runs.c.id, list(filter(may_be_id, ids)))
+                runs.c.namespace == context.namespace, among(runs.c.id, ids)
             )
             return {row["id"]: row for row in context.fetch_all(self._connection, query)} if ids else {}
 
@@ -107,7 +106,8 @@ class WaitGroup:
             for name in set(wait.messages):
                 self._register(fence, entry, name, None, WAITING_FOR_MESSAGE)
             for run_id in set(wait.runs).difference(wait.messages):
-                self._register(fence, entry, run_id, self._awaited.get(run_id, {"id": run_id})["id"], WAITING_FOR_RUN)
+                awaited_id = self._awaited.get(run_id, {"id": run_id if is_run_id(run_id) else NIL_ID})["id"]
+                self._register(fence, entry, run_id, awaited_id, WAITING_FOR_RUN)
             return entry
         source = first.entry.source or ""
         if first.message_id is not None:
@@ -163,7 +163,7 @@ def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None
 
 
 def _with_outcome(entry: Entry, run: Row) -> Entry:
-    entry = entry._replace(other_run=run["id"])
+    entry = entry._replace(other_run=run["id"] if is_run_id(run["id"]) else NIL_ID)
     if run["state"] != RunState.SUCCEEDED:
         message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {run['reason']}" if run["reason"] else ".")
         error = {"name": "RunFailed", "message": message}

@@ -20,7 +20,6 @@ from actorjobs._model.run import BLOCKED_UNTIL, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, messages, runs, waits
-from actorjobs._store.sql.new_rows import may_be_id
 from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.workflows.graph import BATCH_SIZE
 
@@ -56,7 +55,7 @@ def lock_runs(
     context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
 ) -> tuple[dict[str, Row], set[str]]:
     """Lock these runs in ID order, and return their rows and the skipped IDs."""
-    parameters = {"namespace": context.namespace, "ids": sorted(filter(may_be_id, run_ids))}
+    parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
     rows = connection.execute(_LOCK[skip_locked], parameters).mappings() if run_ids else ()
     locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
     existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()

@@ -26,9 +26,11 @@ from actorjobs._model.run import RunState
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
+from actorjobs._store.schema.columns import read_id, to_bytes
+from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
-from actorjobs._store.sql.rows import Row, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import Row, pack_row, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
 
@@ -43,12 +45,15 @@ STRICT = "STRICT_ALL_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_Z
 SYNTAX = SqlSyntax(
     now="UTC_TIMESTAMP(6)",
     in_list="{column} IN :{name}",
+    in_ids="id IN :ids",
+    id_text=sql.ID_TEXT,
     version="""CAST(JSON_UNQUOTE(JSON_EXTRACT(:versions, CONCAT('$."', job, '"'))) AS SIGNED)""",
     add_keys="""
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) PATH '$')) new
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
     pack=list,
+    pack_ids=lambda ids: list(map(to_bytes, ids)),
     # The first SQL comment applies to MySQL, and the second to MariaDB.
     lock_with_timeout="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
     to_datetime=from_naive,
@@ -94,7 +99,7 @@ class MysqlDialect(Dialect):
         """Insert runs in key order, so that all transactions lock keys in one order."""
         inserted = [False] * len(new)
         now = self.now(connection)
-        rows = [add_timestamps(run, now, to_naive) for run in new]
+        rows = [pack_row(runs, add_timestamps(run, now, to_naive)) for run in new]
         keys = [(row["tenant"], row["job"], row["idempotency_key"]) for row in rows]
         digests = [(row["tenant"], row["job"], row["unique_digest"]) for row in rows]
         held = _find_held_keys(connection, namespace, sql.HELD_KEYS, keys)
@@ -149,15 +154,16 @@ class MysqlDialect(Dialect):
         for chunk in _split_by_size(ordered, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             ids = sorted({row["run_id"] for row in chunk})
             query = sql.LOCK_RUNNING.format(ids=_placeholders(ids)) + ("SKIP LOCKED" if skip_locked else "")
-            locked = connection.exec_driver_sql(query, tuple(ids))
-            held = {(run.id, run.attempt, run.claimed_by): run for run in locked}
+            locked = connection.exec_driver_sql(query, tuple(map(to_bytes, ids)))
+            held = {(read_id(run.id), run.attempt, run.claimed_by): run for run in locked}
             settled = [
                 row
                 for row in chunk
                 if _complete_settlement(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)
             ]
             if settled:
-                values = tuple(row[name] for row in settled for name in _ATTEMPT_FIELDS)
+                packed = [pack_row(attempts, row.copy()) for row in settled]
+                values = tuple(row[name] for row in packed for name in _ATTEMPT_FIELDS)
                 connection.exec_driver_sql(sql.END_ATTEMPT + ", ".join([sql.END_ATTEMPT_ROW] * len(settled)), values)
                 connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(),))
         return [row["state"] and RunState(row["state"]) for row in rows]
@@ -171,10 +177,10 @@ class MysqlDialect(Dialect):
                 for row in chunk
             ]
             connection.exec_driver_sql(sql.SAVE_STEPS, (now, orjson.dumps(encoded).decode(), now))
-        ids = {row["run_id"] for row in rows}
+        ids = {to_bytes(row["run_id"]) for row in rows}
         names = {row["name"] for row in rows}
         query = sql.SAVED_STEPS.format(ids=_placeholders(ids), names=_placeholders(names))
-        stored = {tuple(row) for row in connection.exec_driver_sql(query, (*ids, *names))}
+        stored = {(read_id(row[0]), *row[1:]) for row in connection.exec_driver_sql(query, (*ids, *names))}
         versions = ((row["run_id"], row["name"], row["attempt"], row["seq"]) for row in rows)
         return {version[:2] for version in versions if version in stored}
 
@@ -385,9 +391,9 @@ def _lock_candidates(
     The query itself takes no locks. MariaDB would keep a lock on every row that it
     scans, which would hide runs from workers that have other jobs.
     """
-    tried: set[str] = set()
+    tried: set[bytes] = set()
     while True:
-        candidates: Sequence[str] = (
+        candidates: Sequence[bytes] = (
             connection.exec_driver_sql(query, (*values, remaining + 2 * len(tried))).scalars().all()
         )
         ids = [run_id for run_id in candidates if run_id not in tried]

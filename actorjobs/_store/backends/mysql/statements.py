@@ -6,6 +6,7 @@ constantly change state, so these statements force their indexes.
 
 from __future__ import annotations
 
+from actorjobs._store.backends.mysql.schema import MysqlSchema
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     STARTED_DIGEST,
@@ -16,6 +17,10 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
 from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
+
+ID_TEXT = MysqlSchema.id_text.format("id")
+_TO_BYTES = "UNHEX(REPLACE({}, '-', ''))"
+"""A template that converts an ID from JSON, which cannot hold bytes."""
 
 PRIORITIES = range(9, -1, -1)
 WAITING_STATES = ("scheduled", "queued", "retrying")
@@ -90,7 +95,7 @@ POISON_CANDIDATE_DUE = f"SELECT 1 {POISON_CANDIDATE} LIMIT 1"
 
 CLAIM = f"""
 UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = %s, claimed_by = %s,
-  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=ID_TEXT)}
 WHERE id IN ({{ids}})
 """
 
@@ -110,15 +115,16 @@ _STEP_TYPES = {
     **dict.fromkeys(STEP_COLUMNS, "longtext"),
     **dict.fromkeys(("seq", "failures", "attempt"), "int"),
     **dict.fromkeys(("due_at", "started_at"), "datetime(6)"),
-    "run_id": "varchar(36)",
+    **dict.fromkeys(("run_id", "other_run"), "varchar(36)"),
     "owner": "varchar(64)",
     "name": "varchar(255)",
 }
 _STEP_FIELDS = ", ".join(f"{name} {kind} PATH '$.{name}'" for name, kind in _STEP_TYPES.items())
+_STEP_VALUES = {name: f"d.{name}" for name in STEP_COLUMNS} | {"other_run": _TO_BYTES.format("d.other_run")}
 _CAN_REPLACE_STEP = "actorjobs_steps.state = 'pending' AND actorjobs_steps.attempt <= d.attempt"
 # Each assignment sees the earlier ones, so `state`, on which the condition depends, comes last.
 _STEP_UPDATES = {"at": "coalesce(%s, UTC_TIMESTAMP(6))"} | {
-    name: f"d.{name}" for name in sorted(STEP_COLUMNS, key=lambda name: name == "state") if name != "name"
+    name: _STEP_VALUES[name] for name in sorted(STEP_COLUMNS, key=lambda name: name == "state") if name != "name"
 }
 _STEP_ASSIGNMENTS = (
     f"{name} = IF({_CAN_REPLACE_STEP}, {value}, actorjobs_steps.{name})" for name, value in _STEP_UPDATES.items()
@@ -126,10 +132,11 @@ _STEP_ASSIGNMENTS = (
 
 SAVE_STEPS = f"""
 INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
-SELECT d.run_id, {", ".join(f"d.{name}" for name in STEP_COLUMNS)}, coalesce(%s, UTC_TIMESTAMP(6))
+SELECT r.id, {", ".join(_STEP_VALUES.values())}, coalesce(%s, UTC_TIMESTAMP(6))
 FROM JSON_TABLE(%s, '$[*]' COLUMNS ({_STEP_FIELDS})) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY)
-    ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
+    ON r.id = {_TO_BYTES.format("d.run_id")} AND r.attempt = d.attempt AND r.claimed_by = d.owner
+    AND r.state = 'running'
 ORDER BY d.run_id, d.name
 ON DUPLICATE KEY UPDATE {", ".join(_STEP_ASSIGNMENTS)}
 """
@@ -145,11 +152,12 @@ UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     attempted_at datetime(6) PATH '$.attempted_at', available_at datetime(6) PATH '$.available_at',
     ended_at datetime(6) PATH '$.ended_at', is_finished int PATH '$.is_finished',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
-  STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = d.run_id
+  STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = {_TO_BYTES.format("d.run_id")}
 SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
   r.result = d.result,
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
-  r.seq = r.seq + 1 - d.is_finished, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-    WHEN d.is_finished THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END
+  r.seq = r.seq + 1 - d.is_finished,
+  r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=ID_TEXT)}
+    WHEN d.is_finished THEN {FINISHED_DIGEST.format(id=ID_TEXT)} ELSE {WAITING_DIGEST.format(id=ID_TEXT)} END
 """

@@ -35,7 +35,8 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
-from actorjobs._store.schema.columns import UtcDateTime
+from actorjobs._store.backends.postgres.schema import PostgresSchema
+from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     FRESH_SECONDS,
@@ -46,6 +47,7 @@ from actorjobs._store.schema.tables import (
     TO_CANCEL_SQL,
     WAITING_DIGEST,
     WAITING_SQL,
+    attempts,
     runs,
     steps,
 )
@@ -70,6 +72,8 @@ from actorjobs.errors import ActorJobsError
 REAL_NOW = "(SELECT clock_timestamp())"
 BOUND_NOW = "CAST(:now AS timestamptz)"
 _NOW = select(func.clock_timestamp(type_=UtcDateTime))
+
+_ID_TEXT = PostgresSchema.id_text.format("id")
 
 CHANNEL = "actorjobs"
 FEW_RUNS = 20
@@ -110,12 +114,25 @@ def _column_definition(column: str, table: Table = runs) -> str:
     match table.c[column].type:
         case UtcDateTime():
             return f"{column} timestamptz"
+        case Uuid():
+            return f"{column} uuid"
         case Integer():
             return f"{column} int"
         case Double():
             return f"{column} float8"
         case _:
             return f"{column} text"
+
+
+def _from_text(source: str, column: str, table: Table = runs) -> str:
+    """Select a column from `source`, which has IDs and trace context as text."""
+    match table.c[column].type:
+        case Uuid():
+            return f"CAST({source}.{column} AS uuid)"
+        case HexBytes():
+            return f"decode(replace({source}.{column}, '-', ''), 'hex')"
+        case _:
+            return f"{source}.{column}"
 
 
 # Compute all values in `d`. Runs that differ only in `PER_RUN_COLUMNS` share a single
@@ -134,13 +151,13 @@ INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))}, namespa
 SELECT %s, CASE WHEN d.due > d.now THEN 'scheduled' ELSE 'queued' END, d.now, d.due, d.expires_at, d.key_expires_at, :ns
 FROM d %s
 """
-_SELECT_EXPRESSIONS = {column: f"d.{column}" for column in COLUMNS} | {"unique_digest": "d.digest"}
+_SELECT_EXPRESSIONS = {column: _from_text("d", column) for column in COLUMNS} | {"unique_digest": "d.digest"}
 _ADD_EACH = _ADD % (
     ", ".join(_SELECT_EXPRESSIONS.values()),
-    "ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING id",
+    f"ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING {_ID_TEXT}",
 )
 _ADD_UNIFORM = _ADD % (
-    ", ".join((_SELECT_EXPRESSIONS | {column: f"own.{column}" for column in PER_RUN_COLUMNS}).values()),
+    ", ".join((_SELECT_EXPRESSIONS | {column: _from_text("own", column) for column in PER_RUN_COLUMNS}).values()),
     f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in PER_RUN_COLUMNS)})"
     f" AS own ({', '.join(PER_RUN_COLUMNS)})",
 )
@@ -189,7 +206,7 @@ due AS MATERIALIZED (
   LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_owned FROM turn) THEN 0 ELSE :limit END)),
 claimed AS (
   UPDATE actorjobs_runs r SET state = 'running', attempt = attempt + 1, claimed_at = {{now}}, claimed_by = :owner,
-    attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+    attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
   WHERE r.id = ANY (ARRAY(SELECT id FROM due))
   RETURNING {CLAIMED_SQL})
 SELECT claimed.* FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_owned
@@ -219,7 +236,7 @@ WHERE NOT {_IS_PAUSED}
 _SETTLE = f"""
 WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
-  SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, attempt int, owner text, outcome text,
+  SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
     actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
 found AS MATERIALIZED (
@@ -239,35 +256,36 @@ settled AS (
     finished_at = CASE WHEN l.is_finished OR l.is_canceled THEN t.now END,
     expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
     partition_key = '', seq = u.seq + CASE WHEN l.is_finished OR l.is_canceled THEN 0 ELSE 1 END,
-    unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-      WHEN l.is_finished OR l.is_canceled THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END
+    unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=_ID_TEXT)}
+      WHEN l.is_finished OR l.is_canceled THEN {FINISHED_DIGEST.format(id=_ID_TEXT)}
+      ELSE {WAITING_DIGEST.format(id=_ID_TEXT)} END
   FROM locked l, t
   WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
-  RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.span_id,
-    l.trace_id),
+  RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error,
+    {_from_text("l", "span_id", attempts)} AS span_id, {_from_text("l", "trace_id", attempts)} AS trace_id),
 ended AS (
   INSERT INTO actorjobs_attempts
     (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id)
   SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled)
-SELECT id, attempt, owner, state FROM settled
+SELECT {_ID_TEXT}, attempt, owner, state FROM settled
 """
 
 _SAVE_STEPS = f"""
 INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
 SELECT d.run_id, {", ".join(f"d.{name}" for name in STEP_COLUMNS)}, {{now}}
 FROM json_to_recordset(CAST(:rows AS json)) AS d
-  (run_id text, owner text, {", ".join(_column_definition(name, steps) for name in STEP_COLUMNS)})
+  (run_id uuid, owner text, {", ".join(_column_definition(name, steps) for name in STEP_COLUMNS)})
   JOIN actorjobs_runs r ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
 ORDER BY d.run_id, d.name
 {UPSERT_STEP_SQL}
-RETURNING run_id, name
+RETURNING CAST(run_id AS text), name
 """
 
 # Rows are found, locked and joined as in `_SETTLE`.
 _SAVE_PROGRESS = """
 WITH d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json))
-    AS d (run_id text, attempt int, owner text, progress text, checkpoint text)),
+    AS d (run_id uuid, attempt int, owner text, progress text, checkpoint text)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE SKIP LOCKED),
@@ -278,7 +296,7 @@ UPDATE actorjobs_runs u SET progress = coalesce(l.progress, u.progress),
   checkpoint = coalesce(l.checkpoint, u.checkpoint), progress_at = {now}
 FROM locked l
 WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
-RETURNING u.id, l.attempt, l.owner
+RETURNING CAST(u.id AS text), l.attempt, l.owner
 """
 
 # The kernel responds to keepalives even while Python is blocked, and a dead host loses
@@ -303,11 +321,14 @@ SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqsc
 SYNTAX = SqlSyntax(
     now=REAL_NOW,
     in_list="{column} = ANY(:{name})",
+    in_ids=f"id = ANY({ID_ARRAY_SQL.format(':ids')})",
+    id_text=_ID_TEXT,
     version="CAST(CAST(:versions AS jsonb) ->> job AS int)",
     add_keys="""
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (name) ON CONFLICT DO NOTHING""",
     pack=list,
+    pack_ids=list,
     lock_with_timeout=(
         "SELECT {rows} AND (SELECT set_config('lock_timeout', '1s', true)) IS NOT NULL {order} FOR UPDATE"
     ),

@@ -55,6 +55,10 @@ class PostgresSchema(SchemaAdapter):
         }
     )
     aware_drivers = ("asyncpg",)
+    has_uuid_type = True
+    id_text = '(CAST({0} AS text) COLLATE "C")'
+    id_digits = "replace(CAST({0} AS text), '-', '')"
+    id_aggregate = f"CAST({{function}}({id_text}) AS uuid)"
     write_timestamp = staticmethod(_unchanged)
     read_timestamp = staticmethod(_to_aware)
 
@@ -67,3 +71,13 @@ class PostgresSchema(SchemaAdapter):
         from sqlalchemy.dialects import postgresql
 
         return postgresql.VARCHAR(length, collation="C")
+
+    def binary_type(self, size: int) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import postgresql
+
+        return postgresql.BYTEA()
+
+    def uuid_type(self) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import postgresql
+
+        return postgresql.UUID(as_uuid=False)

@@ -32,6 +32,7 @@ from sqlalchemy.pool import StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
+from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.sql.database import (
     FileLocked,
     MarkHealthy,
@@ -340,11 +341,21 @@ in JSON, so the affected row is treated as corrupt.
 """
 
 
+_BINARY_SIZES = frozenset(kind.size for kind in HexBytes.__subclasses__())
+
+
 def _decode_row(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Decode binary values, which SQLite accepts even though no column expects them."""
-    if bytes not in map(type, row):
-        return row
-    return tuple(_decode_text(value) if isinstance(value, bytes) else value for value in row)
+    """Decode the blobs that cannot be from a binary column.
+
+    SQLite accepts a blob in any column. One that happens to have the size of a binary
+    column is not decoded, so its row is treated as corrupt.
+    """
+    for value in row:
+        if type(value) is bytes and len(value) not in _BINARY_SIZES:
+            return tuple(
+                _decode_text(item) if type(item) is bytes and len(item) not in _BINARY_SIZES else item for item in row
+            )
+    return row
 
 
 def _create_file(path: str) -> None:

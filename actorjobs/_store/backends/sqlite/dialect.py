@@ -15,7 +15,8 @@ from sqlalchemy.dialects import sqlite
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
-from actorjobs._store.schema.columns import from_micros, to_micros
+from actorjobs._store.backends.sqlite.schema import SqliteSchema
+from actorjobs._store.schema.columns import from_micros, to_bytes, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     KEEPS_REASON_SQL,
@@ -24,12 +25,25 @@ from actorjobs._store.schema.tables import (
     TO_CANCEL_SQL,
     WAITING_DIGEST,
     WAITING_SQL,
+    attempts,
+    runs,
+    steps,
 )
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
-from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS, UPSERT_STEP_SQL, Row, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.rows import (
+    CLAIMED_SQL,
+    STEP_COLUMNS,
+    UPSERT_STEP_SQL,
+    Row,
+    pack_row,
+    settled_row,
+    waiting_row_to_claim,
+)
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import SqlSyntax
+
+_ID_TEXT = SqliteSchema.id_text.format("id")
 
 _ADD = f"""
 INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))})
@@ -64,7 +78,7 @@ _IS_PAUSED = "SELECT 1 FROM actorjobs_queues WHERE namespace = ? AND name = ? AN
 
 _CLAIM = f"""
 UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = ?, claimed_by = ?,
-  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
 WHERE id = ?
 """
 
@@ -100,8 +114,8 @@ UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = 
   seq = seq + 1 - :is_finished,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
-  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_finished THEN {FINISHED_DIGEST}
-    ELSE {WAITING_DIGEST} END
+  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=_ID_TEXT)}
+    WHEN :is_finished THEN {FINISHED_DIGEST.format(id=_ID_TEXT)} ELSE {WAITING_DIGEST.format(id=_ID_TEXT)} END
 WHERE {_FENCE}
 """
 
@@ -119,10 +133,16 @@ SELECT id, reason FROM actorjobs_runs WHERE {TO_CANCEL_SQL} AND state = 'running
 SYNTAX = SqlSyntax(
     now=":now",
     in_list="{column} IN (SELECT value FROM json_each(:{name}))",
+    # JSON cannot hold blobs, so the IDs are concatenated.
+    in_ids="""id IN (
+  WITH RECURSIVE starts (start) AS (SELECT 1 UNION ALL SELECT start + 16 FROM starts WHERE start + 16 < length(:ids))
+  SELECT substr(:ids, start, 16) FROM starts)""",
+    id_text=_ID_TEXT,
     version="(SELECT value FROM json_each(:versions) WHERE key = job)",
     add_keys="""
 INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT value, :ns, :at FROM json_each(:new)""",
     pack=lambda values: orjson.dumps(list(values)).decode(),
+    pack_ids=lambda ids: to_bytes("".join(ids)),
     to_datetime=from_micros,
     locks="",
     seconds="{} * 1000000",
@@ -146,7 +166,7 @@ class SqliteDialect(Dialect):
     ) -> list[bool]:
         now = self._clock.now()
         cursor = _driver_cursor(connection)
-        rows = [(namespace, *add_timestamps(run, now, to_micros).values()) for run in new]
+        rows = [(namespace, *pack_row(runs, add_timestamps(run, now, to_micros)).values()) for run in new]
         if len(rows) < LARGE_INSERT_SIZE:
             return [_changes_row(cursor, _ADD, row) for row in rows]
         # The insert blocks other writers, so try `executemany` first. It is twice as
@@ -197,10 +217,10 @@ class SqliteDialect(Dialect):
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
-        rows = [settled_row(settlement, self.cipher) for settlement in settlements]
+        rows = [pack_row(attempts, settled_row(settlement, self.cipher)) for settlement in settlements]
         owners = orjson.dumps(list({row["owner"] for row in rows})).decode()
         to_cancel = connection.exec_driver_sql(_TO_CANCEL, (owners,))
-        cancel_reasons: dict[str, str | None] = {row[0]: row[1] for row in to_cancel}
+        cancel_reasons: dict[bytes, str | None] = {row[0]: row[1] for row in to_cancel}
         now = to_micros(self._clock.now())
         cursor = _driver_cursor(connection)
         held: list[dict[str, Any]] = []
@@ -225,7 +245,7 @@ class SqliteDialect(Dialect):
         saved: set[tuple[str, str]] = set()
         for row in rows:
             times = {name: row[name] and to_micros(row[name]) for name in ("due_at", "started_at")}
-            if _changes_row(cursor, _SAVE_STEP, {**row, **times, "now": now}):
+            if _changes_row(cursor, _SAVE_STEP, pack_row(steps, {**row, **times, "now": now})):
                 saved.add((row["run_id"], row["name"]))
         return saved
 

@@ -6,9 +6,27 @@ from types import MappingProxyType
 from typing import Any
 
 from sqlalchemy import Integer
-from sqlalchemy.types import TypeEngine
+from sqlalchemy.types import TypeEngine, UserDefinedType
 
 from actorjobs._store.schema.columns import SchemaAdapter
+
+
+class _Blob(UserDefinedType[bytes]):
+    """A blob of a fixed size.
+
+    Without the constraint, SQLite would accept an ID as text, and never find it again.
+    """
+
+    cache_ok = True
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+
+    def get_col_spec(self, **options: Any) -> str:
+        column = options.get("type_expression")
+        if column is None:
+            return "BLOB"
+        return f"BLOB CHECK (typeof({column.name}) IN ('blob', 'null') AND length({column.name}) = {self.size})"
 
 
 class SqliteSchema(SchemaAdapter):
@@ -25,6 +43,11 @@ class SqliteSchema(SchemaAdapter):
             **dict.fromkeys(("double", "float", "real"), ("real", 0)),
         }
     )
+    id_text = """nullif(lower(hex(substr({0}, 1, 4)) || '-' || hex(substr({0}, 5, 2)) || '-' || hex(substr({0}, 7, 2))
+      || '-' || hex(substr({0}, 9, 2)) || '-' || hex(substr({0}, 11))), '----')"""
+
+    def binary_type(self, size: int) -> TypeEngine[Any]:
+        return _Blob(size)
 
     def serial_type(self) -> TypeEngine[Any]:
         # SQLite generates values only for an INTEGER PRIMARY KEY, which has 64 bits.

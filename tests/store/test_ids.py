@@ -1,0 +1,163 @@
+"""IDs and trace context are binary in the database, and strings above the store."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncGenerator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from sqlalchemy import select, text, update
+from sqlalchemy.engine import make_url
+from sqlalchemy.exc import StatementError
+
+import actorjobs as aj
+from actorjobs._model.run import RunFilter, new_id
+from actorjobs._store import Store
+from actorjobs._store.schema.columns import NIL_ID, HexBytes, id_text
+from actorjobs._store.schema.tables import metadata, runs
+from tests.store.conformance.support import accepted, ending, envelope, take
+from tests.store.databases import Stores, transactions_on
+
+TRACEPARENT = "01-5c27005c27005c27005c27005c2700ff-e2275c00250a1a22-03"
+AWKWARD_IDS = [
+    "00000000-0000-0000-0000-000000000001",
+    "25732573-2528-6129-7325-253a61203f27",  # The placeholders of various drivers.
+    "61626364-6566-6768-696a-6b6c6d6e2020",  # ASCII with trailing spaces.
+    "7f000000-0000-0000-0000-000000000000",
+    "80e227f0-5c27-5c5c-c327-0a0d1a22e25c",  # Incomplete UTF-8 before quotes and backslashes.
+    "ffffffff-ffff-ffff-ffff-ffffffffffff",
+]
+
+
+@pytest.fixture
+async def store(stores: Stores, every_url: str) -> Store:
+    return await stores.opened(every_url)
+
+
+async def test_any_bytes_are_stored_and_sorted_like_their_strings(store: Store) -> None:
+    envelopes = [envelope(id=run_id, parent=run_id, traceparent=TRACEPARENT) for run_id in reversed(AWKWARD_IDS)]
+    await accepted(store, *envelopes)
+    claims = await take(store)
+    assert {(claim.run_id, claim.parent, claim.traceparent) for claim in claims} == {
+        (run_id, run_id, TRACEPARENT) for run_id in AWKWARD_IDS
+    }
+    assert await store.attempts.settle([ending(claim) for claim in claims]) == [aj.RunState.SUCCEEDED] * len(claims)
+    page = await store.runs.list(RunFilter(), limit=10, cursor=AWKWARD_IDS[0], oldest_first=True)
+    assert [run.id for run in page] == AWKWARD_IDS[1:]
+    async with store.engine.connect() as connection:
+        rows = await connection.execute(select(id_text(runs.c.id), id_text(runs.c.replay_of)).order_by(runs.c.id))
+        assert [tuple(row) for row in rows] == [(run_id, None) for run_id in AWKWARD_IDS]
+
+
+async def test_drivers_of_applications_store_any_bytes(store: Store) -> None:
+    for begin in transactions_on(store).values():
+        envelopes = [envelope(id=run_id, traceparent=TRACEPARENT) for run_id in AWKWARD_IDS]
+        async with begin() as transaction:
+            await store.dispatches.insert_all(envelopes, transaction.tx)
+            for run_id in AWKWARD_IDS:
+                run = await store.inbox.get_run_in(run_id, transaction.tx)
+                assert (run.id, run.traceparent) == (run_id, TRACEPARENT)
+            await transaction.rollback()
+
+
+async def test_malformed_ids_match_nothing(store: Store) -> None:
+    run_id = AWKWARD_IDS[4]
+    await accepted(store, envelope(id=run_id, parent=run_id))
+    for malformed in ("", "nonsense", run_id.upper(), run_id.replace("-", ""), run_id[:8], f"{run_id}\n"):
+        with pytest.raises(aj.RunNotFound):
+            await store.runs.get(malformed)
+        assert await store.runs.states([malformed, run_id]) == {run_id: aj.RunState.QUEUED}
+        assert await store.runs.cancel_many([malformed], None, None) == [None]
+        assert not (await store.runs.list(RunFilter(parent=malformed), limit=10, cursor=None)).runs
+        assert not await store.batches.list(name=None, limit=10, cursor=malformed)
+
+
+@pytest.mark.parametrize("fields", [{"id": NIL_ID}, {"parent": "x"}, {"replay_of": "x"}, {"traceparent": "x"}], ids=str)
+async def test_envelope_with_malformed_value_is_rejected(store: Store, fields: dict[str, Any]) -> None:
+    rejected, other = await store.dispatches.insert([envelope(**fields), envelope()])
+    assert isinstance(rejected, aj.InvalidOption)
+    assert not isinstance(other, Exception)
+
+
+async def test_malformed_id_is_never_written_or_used_as_a_bound(store: Store) -> None:
+    async with store.engine.connect() as connection:
+        for statement in (update(runs).values(parent="nonsense"), select(runs).where(runs.c.id > "01")):
+            with pytest.raises(StatementError, match="Expected a valid Uuid"):
+                await connection.execute(statement)
+
+
+async def test_documented_sql_finds_a_run(store: Store) -> None:
+    [run_id] = await accepted(store, envelope(traceparent=TRACEPARENT))
+    query = f"SELECT lower(hex(traceparent)) FROM actorjobs_runs WHERE id = x'{run_id.replace('-', '')}'"
+    if store.engine.dialect.name == "postgresql":
+        query = f"SELECT encode(traceparent, 'hex') FROM actorjobs_runs WHERE id = '{run_id}'"
+    async with store.engine.connect() as connection:
+        assert await connection.scalar(text(query)) == TRACEPARENT.replace("-", "")
+
+
+# --- a workload that writes every binary column ----------------------------------------------------------------------
+
+
+@aj.job("ids:double", retry=aj.Retry(attempts=1), limits=[aj.Rate(1000, per=1, key="ids")])
+async def double(n: int) -> int:
+    if n < 0:
+        raise ValueError(n)
+    return 2 * n
+
+
+@aj.job("ids:fill")
+async def fill() -> None:
+    async with runtimes[-1].batch("outer"), runtimes[-1].batch("inner") as batch:
+        await batch.dispatch_many([double.envelope(1)])
+
+
+@aj.job("ids:wait")
+async def wait(ctx: aj.DurableContext) -> None:
+    await ctx.wait_for(await ctx.dispatch("child", double.envelope(1)))
+    await ctx.wait_for("never", int)
+
+
+@aj.job("ids:replaced", retry=aj.Retry(backoff=aj.Fixed(86400)), unique=aj.Unique(on_conflict="replace"))
+async def replaced() -> None:
+    raise ValueError
+
+
+runtimes: list[aj.Runtime] = []
+
+
+@pytest.fixture
+async def runtime(sqlite_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    schedules = [aj.Schedule("hourly", job=fill, every=3600)]
+    async with aj.Runtime(
+        store=sqlite_url, jobs=[double, fill, wait, replaced], schedules=schedules, clock=clock
+    ) as opened:
+        runtimes.append(opened)
+        yield opened
+        runtimes.clear()
+
+
+async def test_sqlite_has_only_blobs_in_binary_columns(
+    runtime: aj.Runtime, clock: aj.VirtualClock, sqlite_url: str
+) -> None:
+    failed = await double.dispatch(-1)
+    await aj.chain(double.step(1), double.step()).dispatch()
+    await double.options(after=await double.options(delay=86400).dispatch(1)).dispatch(1)
+    await runtime.runs.send((await wait.dispatch()).id, "unread", 1)
+    await runtime.runs.send(wait.key("later"), "early", 1)
+    await replaced.dispatch()
+    await clock.advance(3601)
+    await replaced.dispatch()
+    await runtime.runs.replay(failed.id)
+    await clock.advance(1)
+    [worker] = await runtime.store.workers.list()
+    await runtime.store.workers.set_blocking_run(worker.id, new_id())
+
+    columns = [column for table in metadata.tables.values() for column in table.c if isinstance(column.type, HexBytes)]
+    with closing(sqlite3.connect(str(make_url(sqlite_url).database))) as connection:
+        for column in columns:
+            types = connection.execute(f"SELECT typeof({column.name}) FROM {column.table}")
+            assert {name for (name,) in types} - {"null"} == {"blob"}, column
+            with pytest.raises(sqlite3.IntegrityError, match="CHECK"), connection:
+                connection.execute(f"UPDATE {column.table} SET {column.name} = ?", [new_id()])
