@@ -109,7 +109,7 @@ async def double(n: int) -> int:
 
 @aj.job("ids:fill")
 async def fill() -> None:
-    async with runtimes[-1].batch("outer"), runtimes[-1].batch("inner") as batch:
+    async with runtimes[-1].batch("filled") as batch:
         await batch.dispatch_many([double.envelope(1)])
 
 
@@ -153,6 +153,7 @@ async def test_sqlite_has_only_blobs_in_binary_columns(
     await clock.advance(1)
     [worker] = await runtime.store.workers.list()
     await runtime.store.workers.set_blocking_run(worker.id, new_id())
+    await runtime.store.batches.open(new_id(), "inner", parent=await runtime.store.batches.open(new_id(), "outer"))
 
     columns = [column for table in metadata.tables.values() for column in table.c if isinstance(column.type, HexBytes)]
     with closing(sqlite3.connect(str(make_url(sqlite_url).database))) as connection:
