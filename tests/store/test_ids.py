@@ -11,12 +11,14 @@ import pytest
 from sqlalchemy import select, text, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import StatementError
+from sqlalchemy.ext.asyncio import create_async_engine
 
 import actorjobs as aj
-from actorjobs._model.run import RunFilter, new_id
+from actorjobs._model.run import After, RunFilter, new_id
 from actorjobs._store import Store
 from actorjobs._store.schema.columns import NIL_ID, HexBytes, id_text
 from actorjobs._store.schema.tables import metadata, runs
+from actorjobs._store.workflows.inbox import Message
 from tests.store.conformance.support import accepted, ending, envelope, take
 from tests.store.databases import Stores, transactions_on
 
@@ -60,6 +62,23 @@ async def test_drivers_of_applications_store_any_bytes(store: Store) -> None:
                 run = await store.inbox.get_run_in(run_id, transaction.tx)
                 assert (run.id, run.traceparent) == (run_id, TRACEPARENT)
             await transaction.rollback()
+
+
+async def test_aiomysql_is_never_sent_bytes(stores: Stores, mariadb_url: str) -> None:
+    """It cannot escape them with PyMySQL 1.2."""
+    store = await stores.opened(mariadb_url)
+    await accepted(store, *(envelope(id=run_id) for run_id in AWKWARD_IDS))
+    claim, other, *_ = await take(store)
+    dependent = envelope(after=[After(id=run_id) for run_id in AWKWARD_IDS], traceparent=TRACEPARENT)
+    engine = create_async_engine(make_url(mariadb_url).set(drivername="mysql+aiomysql"))
+    async with engine.begin() as connection:
+        await store.dispatches.insert_all([dependent], connection)
+        await store.inbox.send_in(Message(id=new_id(), recipient=other.run_id, name="m", value="1"), connection)
+        assert await store.attempts.settle_in(ending(claim), connection) is aj.RunState.SUCCEEDED
+    await engine.dispose()
+    assert (await store.runs.get(dependent.id)).traceparent == TRACEPARENT
+    assert [row.depends_on_id for row in await store.dependencies.list_for_runs([dependent.id])] == AWKWARD_IDS
+    assert len(await store.inbox.list_for_run(other.run_id)) == 1
 
 
 async def test_malformed_ids_match_nothing(store: Store) -> None:

@@ -61,6 +61,11 @@ def to_bytes(text: str) -> bytes:
     return bytes.fromhex(text.replace("-", ""))
 
 
+def to_digits(text: str) -> str:
+    """Convert a valid ID or trace context to the digits of its stored form."""
+    return text.replace("-", "")
+
+
 def read_id(value: Any) -> str:
     """Convert the driver's value for an ID column to a string."""
     if type(value) is not bytes:
@@ -121,11 +126,15 @@ class SchemaAdapter:
     def serial_type(self) -> TypeEngine[Any]:
         return BigInteger()
 
-    def binary_type(self, size: int) -> TypeEngine[Any]:
+    def binary_type(self, dialect: Dialect, size: int) -> TypeEngine[Any]:
         return BINARY(size)
 
-    def uuid_type(self) -> TypeEngine[Any]:
-        return self.binary_type(Uuid.size)
+    def uuid_type(self, dialect: Dialect) -> TypeEngine[Any]:
+        return self.binary_type(dialect, Uuid.size)
+
+    def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
+        """Return the function that converts a string to a parameter of `binary_type`."""
+        return to_bytes
 
 
 ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)
@@ -227,13 +236,13 @@ class HexBytes(TypeDecorator[str]):
         return digits
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        return ADAPTERS[dialect.name].binary_type(self.size)
+        return ADAPTERS[dialect.name].binary_type(dialect, self.size)
 
     def coerce_compared_value(self, op: Any, value: Any) -> Any:
         return type(self)(strict=False) if op in (operators.eq, operators.in_op) else self
 
     def _writer(self, dialect: Dialect) -> Callable[[str], Any]:
-        return to_bytes
+        return ADAPTERS[dialect.name].binary_writer(dialect)
 
     def bind_processor(self, dialect: Dialect) -> Any:
         write, is_valid = self._writer(dialect), type(self).is_valid
@@ -268,10 +277,10 @@ class Uuid(HexBytes):
     read = staticmethod(read_id)
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        return ADAPTERS[dialect.name].uuid_type()
+        return ADAPTERS[dialect.name].uuid_type(dialect)
 
     def _writer(self, dialect: Dialect) -> Callable[[str], Any]:
-        return str if ADAPTERS[dialect.name].has_uuid_type else to_bytes
+        return str if ADAPTERS[dialect.name].has_uuid_type else super()._writer(dialect)
 
 
 class SpanId(HexBytes):

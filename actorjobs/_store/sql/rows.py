@@ -52,14 +52,14 @@ def _binary_columns(table: Table) -> Sequence[str]:
     return [sys.intern(f"{column.name}") for column in table.columns if isinstance(column.type, HexBytes)]
 
 
-def pack_row(table: Table, row: dict[str, Any]) -> dict[str, Any]:
-    """Convert a row's valid IDs and trace context to bytes in place, and return it.
+def pack_row(table: Table, row: dict[str, Any], pack: Callable[[str], Any] = to_bytes) -> dict[str, Any]:
+    """Convert a row's valid IDs and trace context with `pack` in place, and return it.
 
     Raw SQL needs this on databases without a UUID type.
     """
     for name in _binary_columns(table):
         if text := row.get(name):
-            row[name] = to_bytes(text)
+            row[name] = pack(text)
     return row
 
 

@@ -26,7 +26,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
-from actorjobs._store.schema.columns import read_id, to_bytes
+from actorjobs._store.schema.columns import read_id, to_bytes, to_digits
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
@@ -99,7 +99,7 @@ class MysqlDialect(Dialect):
         """Insert runs in key order, so that all transactions lock keys in one order."""
         inserted = [False] * len(new)
         now = self.now(connection)
-        rows = [pack_row(runs, add_timestamps(run, now, to_naive)) for run in new]
+        rows = [pack_row(runs, add_timestamps(run, now, to_naive), to_digits) for run in new]
         keys = [(row["tenant"], row["job"], row["idempotency_key"]) for row in rows]
         digests = [(row["tenant"], row["job"], row["unique_digest"]) for row in rows]
         held = _find_held_keys(connection, namespace, sql.HELD_KEYS, keys)
@@ -153,8 +153,10 @@ class MysqlDialect(Dialect):
         ordered = sorted(rows, key=lambda row: row["run_id"])
         for chunk in _split_by_size(ordered, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             ids = sorted({row["run_id"] for row in chunk})
-            query = sql.LOCK_RUNNING.format(ids=_placeholders(ids)) + ("SKIP LOCKED" if skip_locked else "")
-            locked = connection.exec_driver_sql(query, tuple(map(to_bytes, ids)))
+            query = sql.LOCK_RUNNING.format(ids=_placeholders(ids, sql.FROM_DIGITS)) + (
+                "SKIP LOCKED" if skip_locked else ""
+            )
+            locked = connection.exec_driver_sql(query, tuple(map(to_digits, ids)))
             held = {(read_id(run.id), run.attempt, run.claimed_by): run for run in locked}
             settled = [
                 row
@@ -162,7 +164,7 @@ class MysqlDialect(Dialect):
                 if _complete_settlement(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)
             ]
             if settled:
-                packed = [pack_row(attempts, row.copy()) for row in settled]
+                packed = [pack_row(attempts, row.copy(), to_digits) for row in settled]
                 values = tuple(row[name] for row in packed for name in _ATTEMPT_FIELDS)
                 connection.exec_driver_sql(sql.END_ATTEMPT + ", ".join([sql.END_ATTEMPT_ROW] * len(settled)), values)
                 connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(),))
@@ -409,8 +411,8 @@ def _lock_candidates(
         tried.update(ids)
 
 
-def _placeholders(values: Sized) -> str:
-    return ", ".join(["%s"] * len(values))
+def _placeholders(values: Sized, placeholder: str = "%s") -> str:
+    return ", ".join([placeholder] * len(values))
 
 
 def _complete_settlement(row: dict[str, Any], run: Any, now: datetime | None) -> bool:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Any
 
-from sqlalchemy import Dialect
-from sqlalchemy.types import TypeEngine
+from sqlalchemy import BindParameter, ColumnElement, Dialect, func
+from sqlalchemy.types import BINARY, TypeEngine
 
-from actorjobs._store.schema.columns import EARLIEST, SchemaAdapter
+from actorjobs._store.schema.columns import EARLIEST, SchemaAdapter, to_bytes, to_digits
 
 
 def to_naive(at: datetime) -> datetime:
@@ -23,6 +24,21 @@ def from_naive(at: Any) -> datetime:
     A zero date, which the driver returns as text, becomes `EARLIEST`.
     """
     return at.replace(tzinfo=UTC) if isinstance(at, datetime) else EARLIEST
+
+
+_OWN_DRIVER = "asyncmy"
+
+
+class _BinaryFromDigits(BINARY):
+    """A binary column whose parameters are hexadecimal digits.
+
+    An application's driver may be unable to send bytes, as aiomysql 0.3 is with PyMySQL
+    1.2. The store's own driver sends bytes, because drivers combine the rows of an
+    `executemany` into one statement only if their values are plain placeholders.
+    """
+
+    def bind_expression(self, bindvalue: BindParameter[bytes]) -> ColumnElement[bytes]:
+        return func.unhex(bindvalue)
 
 
 class MysqlSchema(SchemaAdapter):
@@ -74,3 +90,9 @@ class MysqlSchema(SchemaAdapter):
         from sqlalchemy.dialects import mysql
 
         return mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin")  # TEXT is limited to 64 KiB.
+
+    def binary_type(self, dialect: Dialect, size: int) -> TypeEngine[Any]:
+        return BINARY(size) if dialect.driver == _OWN_DRIVER else _BinaryFromDigits(size)
+
+    def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
+        return to_bytes if dialect.driver == _OWN_DRIVER else to_digits

@@ -7,6 +7,7 @@ constantly change state, so these statements force their indexes.
 from __future__ import annotations
 
 from actorjobs._store.backends.mysql.schema import MysqlSchema
+from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     STARTED_DIGEST,
@@ -14,6 +15,7 @@ from actorjobs._store.schema.tables import (
     TO_CANCEL_SQL,
     WAITING_DIGEST,
     WAITING_SQL,
+    runs,
 )
 from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
 from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
@@ -25,7 +27,12 @@ _TO_BYTES = "UNHEX(REPLACE({}, '-', ''))"
 PRIORITIES = range(9, -1, -1)
 WAITING_STATES = ("scheduled", "queued", "retrying")
 ADD = f"INSERT INTO actorjobs_runs (namespace, {', '.join((*COLUMNS, *TIMESTAMP_COLUMNS))}) VALUES "
-ADD_ROW = f"({', '.join(['%s'] * (len(COLUMNS) + len(TIMESTAMP_COLUMNS) + 1))})"
+FROM_DIGITS = "UNHEX(%s)"
+"""The placeholder for a binary value in a statement that an application's driver may send."""
+_ADD_VALUES = (
+    FROM_DIGITS if isinstance(runs.c[name].type, HexBytes) else "%s" for name in (*COLUMNS, *TIMESTAMP_COLUMNS)
+)
+ADD_ROW = f"(%s, {', '.join(_ADD_VALUES)})"
 
 HELD_KEYS = """
 SELECT idempotency_key FROM actorjobs_runs FORCE INDEX (actorjobs_runs_key)
@@ -109,7 +116,7 @@ END_ATTEMPT = """
 INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
   span_id, trace_id)
 VALUES """
-END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
+END_ATTEMPT_ROW = f"({FROM_DIGITS}, {', '.join(['%s'] * 8)}, {FROM_DIGITS}, {FROM_DIGITS})"
 
 _STEP_TYPES = {
     **dict.fromkeys(STEP_COLUMNS, "longtext"),

@@ -72,12 +72,12 @@ class PostgresSchema(SchemaAdapter):
 
         return postgresql.VARCHAR(length, collation="C")
 
-    def binary_type(self, size: int) -> TypeEngine[Any]:
+    def binary_type(self, dialect: Dialect, size: int) -> TypeEngine[Any]:
         from sqlalchemy.dialects import postgresql
 
         return postgresql.BYTEA()
 
-    def uuid_type(self) -> TypeEngine[Any]:
+    def uuid_type(self, dialect: Dialect) -> TypeEngine[Any]:
         from sqlalchemy.dialects import postgresql
 
         return postgresql.UUID(as_uuid=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Any
 
-from sqlalchemy import Integer
+from sqlalchemy import Dialect, Integer
 from sqlalchemy.types import TypeEngine, UserDefinedType
 
 from actorjobs._store.schema.columns import SchemaAdapter
@@ -46,7 +46,7 @@ class SqliteSchema(SchemaAdapter):
     id_text = """nullif(lower(hex(substr({0}, 1, 4)) || '-' || hex(substr({0}, 5, 2)) || '-' || hex(substr({0}, 7, 2))
       || '-' || hex(substr({0}, 9, 2)) || '-' || hex(substr({0}, 11))), '----')"""
 
-    def binary_type(self, size: int) -> TypeEngine[Any]:
+    def binary_type(self, dialect: Dialect, size: int) -> TypeEngine[Any]:
         return _Blob(size)
 
     def serial_type(self) -> TypeEngine[Any]:
