@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.dispatch import DispatchPipeline, annotate_uncertain_dispatch
@@ -61,7 +62,7 @@ class SyncClient:
         """Store envelopes atomically, in this thread's transaction or else a new one."""
         envelopes = with_step_keys(envelopes)
         try:
-            results = self._database.write_sync(lambda connection: self._pipeline.accept_in(envelopes, connection))
+            results = self._database.write_unwrapped(partial(self._pipeline.accept_in, envelopes))
         except StoreUnavailable as error:
             raise annotate_uncertain_dispatch(error) from error
         for queue, count in Counter(envelope.queue for envelope in envelopes).items():

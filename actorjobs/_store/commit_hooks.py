@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import event
@@ -28,12 +30,29 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
         return
     if not session.in_transaction():
         session.begin()
-    if _CALLBACKS not in session.info:
-        session.info[_CALLBACKS] = []
-        event.listen(session, "after_commit", _on_commit)
-        event.listen(session, "after_soft_rollback", _on_rollback)
-        event.listen(session, "after_transaction_end", _on_transaction_end)
-    session.info[_CALLBACKS].append((session.get_nested_transaction() or session.get_transaction(), call))
+    _listen()
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    session.info.setdefault(_CALLBACKS, []).append((transaction, call))
+
+
+def listen_to_sessions() -> None:
+    """Add the event listeners now, if the application has imported SQLAlchemy's ORM.
+
+    The first dispatch would add them too, but SQLAlchemy does not allow that while
+    another listener for the same event is running.
+    """
+    if "sqlalchemy.orm" in sys.modules:
+        _listen()
+
+
+@cache
+def _listen() -> None:
+    """Listen to all sessions, because adding listeners to each session is slow."""
+    from sqlalchemy.orm import Session
+
+    event.listen(Session, "after_commit", _on_commit)
+    event.listen(Session, "after_soft_rollback", _on_rollback)
+    event.listen(Session, "after_transaction_end", _on_transaction_end)
 
 
 def _on_commit(session: Session) -> None:
@@ -52,7 +71,9 @@ def _on_transaction_end(session: Session, transaction: SessionTransaction) -> No
 
 
 def _run_callbacks(session: Session, *, committed: bool, within: SessionTransaction | None = None) -> None:
-    pending = session.info[_CALLBACKS]
+    pending = session.info.get(_CALLBACKS)
+    if not pending:
+        return
     due = [entry for entry in pending if within is None or _is_within(entry[0], within)]
     session.info[_CALLBACKS] = [entry for entry in pending if entry not in due]
     for _, callback in due:

@@ -7,17 +7,18 @@ workers never need it.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from actorjobs._model.transaction import Transaction
+from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import StoreContext
-from actorjobs._store.sql.database import unavailable_error, value_rejected
+from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
 from actorjobs._store.sql.migrate import read_identity
 from actorjobs.errors import InvalidOption, TransactionRolledBack
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -26,6 +27,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
 T = TypeVar("T")
+
+FastPath: TypeAlias = Callable[[Connection, object], T | None]
+"""A single statement that does the work of a longer operation, or else returns `None`.
+
+It receives the schema that was last verified for the connection's engine. It must check
+by itself that the session still has that schema.
+"""
 
 _UNVERIFIED = object()
 
@@ -44,24 +52,32 @@ class UserTransactions:
         self._context = context
         self._verified_engines: WeakKeyDictionary[Engine, object] = WeakKeyDictionary()
         """Engines known to reach this database, each with its last verified schema."""
+        listen_to_sessions()
 
-    async def run(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
-        """Run `work` in the transaction, on the event loop."""
+    async def run(self, tx: Transaction, work: Callable[[Connection], T], *, fast_path: FastPath[T] | None = None) -> T:
+        """Run `work` in the transaction, on the event loop, unless `fast_path` succeeds."""
         with self._translate_errors():
             connection = await _get_connection(tx)
             self._check_backend(connection)
             if isinstance(connection, Connection):
-                return self._run_in_transaction(connection, work)
-            return await connection.run_sync(lambda sync_connection: self._run_in_transaction(sync_connection, work))
+                return self._run_in_transaction(connection, work, fast_path)
+            return await connection.run_sync(self._run_in_transaction, work, fast_path)
 
-    def run_sync(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
-        """Run `work` in a synchronous transaction, in the calling thread."""
+    def run_sync(
+        self,
+        tx: Transaction,
+        work: Callable[[Connection], T],
+        *,
+        fast_path: FastPath[T] | None = None,
+        atomic: Atomic = nullcontext,
+    ) -> T:
+        """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
         with self._translate_errors():
             connection = _get_sync_connection(tx)
             if connection is None:
                 raise InvalidOption("Outside the event loop, tx= must be a SQLAlchemy Session or Connection.")
             self._check_backend(connection)
-            return self._run_in_transaction(connection, work)
+            return self._run_in_transaction(connection, work, fast_path, atomic)
 
     @contextmanager
     def _translate_errors(self) -> Generator[None]:
@@ -72,7 +88,13 @@ class UserTransactions:
                 raise value_rejected(error) from error
             raise unavailable_error(error, self._context.database) from error
 
-    def _run_in_transaction(self, connection: Connection, work: Callable[[Connection], T]) -> T:
+    def _run_in_transaction(
+        self,
+        connection: Connection,
+        work: Callable[[Connection], T],
+        fast_path: FastPath[T] | None,
+        atomic: Atomic = nullcontext,
+    ) -> T:
         """Run `work` on the connection, preserving the caller's lock timeouts."""
         if not connection.in_transaction():
             # SQLAlchemy begins implicitly, but the SQLite dialect's statements go
@@ -80,8 +102,14 @@ class UserTransactions:
             connection.begin()
         driver_error: type[Exception] = connection.dialect.loaded_dbapi.Error
         try:
+            if fast_path is not None and connection.engine in self._verified_engines:
+                with suppress_instrumentation():
+                    result = fast_path(connection, self._verified_engines[connection.engine])
+                if result is not None:
+                    return result
             with (
                 suppress_instrumentation(),
+                atomic(),
                 _disable_schema_translation(connection),
                 self._context.dialect.in_user_transaction(connection) as schema,
             ):
@@ -92,6 +120,7 @@ class UserTransactions:
             raise DBAPIError.instance(None, None, error, driver_error) from error
         except DBAPIError as error:
             if not self._context.database.has_rolled_back(error):
+                event.listen(connection, "commit", _fail_if_aborted, once=True)
                 raise
             # Otherwise, the caller's commit would succeed without saving anything.
             connection.invalidate()
@@ -118,6 +147,21 @@ class UserTransactions:
                 f"got a transaction on another database or schema ({actual_url})."
             )
         self._verified_engines[connection.engine] = schema
+
+
+def _fail_if_aborted(connection: Connection) -> None:
+    """Make a commit fail if an earlier error has aborted its transaction.
+
+    PostgreSQL would roll back instead and report no error. The check waits until the
+    commit, because the caller can still recover by rolling back to a savepoint.
+    """
+    try:
+        with suppress_instrumentation():
+            connection.exec_driver_sql("SELECT 1").close()
+    except DBAPIError as error:
+        # SQLAlchemy does not roll back after a failed commit.
+        connection.invalidate()
+        raise aborted_error() from error
 
 
 @contextmanager

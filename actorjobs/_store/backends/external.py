@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,7 +20,14 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
-from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint, unavailable_error, value_rejected
+from actorjobs._store.sql.database import (
+    Atomic,
+    OnError,
+    OnNotification,
+    TransactionHint,
+    unavailable_error,
+    value_rejected,
+)
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -48,9 +55,10 @@ class ExternalDatabase:
         driver: str,
         name: str,
         connection: Callable[[], Any],
-        atomic: Callable[[], AbstractContextManager[Any]],
+        atomic: Atomic,
         renew: Callable[[], bool],
         after_commit: Callable[[Callable[[], object]], object],
+        guard_commit: Callable[[Callable[[Any], bool]], None],
     ) -> None:
         """Wrap an application's connections.
 
@@ -65,6 +73,8 @@ class ExternalDatabase:
                 on it.
             after_commit: Calls a function after the calling thread's transaction
                 commits, or immediately if there is no transaction.
+            guard_commit: Makes the calling thread's next commit fail if the given
+                function reports that the driver connection's transaction is aborted.
 
         Raises:
             InvalidOption: The backend or driver is not supported.
@@ -85,6 +95,7 @@ class ExternalDatabase:
         self._atomic = atomic
         self._renew = renew
         self._after_commit = after_commit
+        self._guard_commit = guard_commit
         self._pending = threading.local()
         """This thread's run counts for notifications not yet sent, by topic.
 
@@ -108,6 +119,20 @@ class ExternalDatabase:
     def write_sync(self, work: Callable[[Connection], T]) -> T:
         """Run `work` in a transaction, from synchronous code."""
         return self._run_transaction(self.begin, work)
+
+    def write_unwrapped(self, work: Callable[[Connection, Atomic], T]) -> T:
+        """Run `work` without a transaction or savepoint of its own, where that is safe.
+
+        If `work` needs more than one statement, it must use the `Atomic` that it receives.
+        """
+        is_aborted = self._backend.is_aborted
+        if is_aborted is None:
+            return self.write_sync(lambda connection: work(connection, nullcontext))
+        try:
+            return self._run_transaction(self._engine.connect, lambda connection: work(connection, self._atomic))
+        except BaseException:
+            self._guard_commit(is_aborted)
+            raise
 
     async def write(
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
@@ -164,7 +189,7 @@ class ExternalDatabase:
         if count:
             # If this fails, workers still find the run by polling.
             with suppress(ActorJobsError):
-                self.write_sync(lambda connection: send(connection, topic, count))
+                self.write_unwrapped(lambda connection, _: send(connection, topic, count))
 
     async def wipe(self, *, erased: bool) -> str | None:
         return None

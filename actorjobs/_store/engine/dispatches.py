@@ -1,9 +1,15 @@
-"""Inserting runs, in a group commit or in the caller's transaction."""
+"""Inserting runs, in a group commit or in the caller's transaction.
+
+A single run is first inserted optimistically, with one statement. If that inserts
+nothing, the general path runs, so only the general path resolves conflicts.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import nullcontext
+from functools import partial
 
 from sqlalchemy import Connection, select
 
@@ -13,9 +19,9 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, delete_runs
 from actorjobs._store.engine.extensions import AdmissionPolicy
 from actorjobs._store.schema.tables import runs
-from actorjobs._store.sql.database import LockTimeout
+from actorjobs._store.sql.database import Atomic, LockTimeout
 from actorjobs._store.sql.new_rows import LARGE_INSERT_SIZE, NewRows, envelopes_to_rows
-from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.user_transactions import FastPath, UserTransactions
 from actorjobs.errors import InvalidOption, StoreUnavailable
 
 RETRY_LOCK_TIMEOUT = 0.1
@@ -34,14 +40,47 @@ class Dispatches:
     async def insert(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         """Insert envelopes independently, returning a result or an error for each."""
         database = self._context.database
-        if not self._admission.is_needed(envelopes):
-            return await database.write(
-                lambda connection: self._accept_plain(connection, envelopes), only="one statement"
-            )
+        fast_path = self._fast_path(envelopes)
         try:
+            if fast_path is not None:
+                results = await database.write(lambda connection: fast_path(connection, None), only="one statement")
+                if results is not None:
+                    return results
+            if not self._admission.is_needed(envelopes):
+                return await database.write(
+                    lambda connection: self._accept_plain(connection, envelopes), only="one statement"
+                )
             return await database.write(lambda connection: self.accept_each(connection, envelopes))
         except LockTimeout:
+            if not self._admission.is_needed(envelopes):
+                raise
             return [await self._retry_individually(envelope) for envelope in envelopes]
+
+    def _fast_path(self, envelopes: Sequence[Envelope]) -> FastPath[Sequence[Accepted]] | None:
+        """Return a function that tries the optimistic insert, if the envelopes allow it."""
+        if len(envelopes) != 1:
+            return None
+        [envelope] = shared_views(envelopes)
+        if not self._context.dialect.can_insert_one(envelope) or self._admission.is_needed_without_conflict(envelope):
+            return None
+        return partial(self._try_insert_one, envelopes)
+
+    def _try_insert_one(
+        self, envelopes: Sequence[Envelope], connection: Connection, schema: object
+    ) -> Sequence[Accepted] | None:
+        context = self._context
+        [envelope] = shared_views(envelopes)
+        [row] = envelopes_to_rows(envelopes)
+        if isinstance(row, Exception):
+            return None
+        if context.cipher.keys is not None:
+            row = context.cipher.encrypt_row(envelope.job, row["id"], row)
+        timeout = self._admission.lock_timeout(envelope)
+        if context.dialect.try_insert_one(
+            connection, context.namespace, (envelope, row), lock_timeout=timeout, schema=schema
+        ):
+            return [Accepted(run_id=row["id"], existing=False)]
+        return None
 
     def _accept_plain(self, connection: Connection, envelopes: Sequence[Envelope]) -> list[Accepted | Exception]:
         """Insert envelopes whose only possible conflict is a repeat of their run ID."""
@@ -89,7 +128,9 @@ class Dispatches:
         several chunks instead, so that other writers are not starved.
         """
         if tx is not None:
-            return await self._user_transactions.run(tx, lambda connection: self._accept_all(connection, envelopes))
+            return await self._user_transactions.run(
+                tx, lambda connection: self._accept_all(connection, envelopes), fast_path=self._fast_path(envelopes)
+            )
         max_size = self._context.dialect.max_insert_size or len(envelopes)
         if len(envelopes) > max_size and not self._admission.is_needed(shared_views(envelopes)):
             results: list[Accepted] = []
@@ -105,9 +146,19 @@ class Dispatches:
         rows = await asyncio.to_thread(envelopes_to_rows, envelopes) if len(envelopes) >= LARGE_INSERT_SIZE else None
         return await self._context.requests.write(lambda connection: self._accept_all(connection, envelopes, rows))
 
-    def insert_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
-        """Insert all envelopes or none, in the caller's thread and transaction."""
-        return self._user_transactions.run_sync(tx, lambda connection: self._accept_all(connection, envelopes))
+    def insert_in(
+        self, envelopes: Sequence[Envelope], tx: Transaction, *, atomic: Atomic = nullcontext
+    ) -> Sequence[Accepted]:
+        """Insert all envelopes or none, in the caller's thread and transaction.
+
+        If `tx` may be in autocommit mode, pass `atomic` to enclose the general path.
+        """
+        return self._user_transactions.run_sync(
+            tx,
+            lambda connection: self._accept_all(connection, envelopes),
+            fast_path=self._fast_path(envelopes),
+            atomic=atomic,
+        )
 
     def _accept_all(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None

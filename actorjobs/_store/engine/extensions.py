@@ -42,6 +42,14 @@ class AdmissionPolicy(Protocol):
         """Return `False` if a plain insert is enough for all of the envelopes."""
         ...
 
+    def is_needed_without_conflict(self, envelope: Envelope) -> bool:
+        """Return `False` if a plain insert is enough as long as it does not conflict."""
+        ...
+
+    def lock_timeout(self, envelope: Envelope) -> float | None:
+        """Return the time that an insert may wait for the envelope's key, if it has one."""
+        ...
+
     def admit(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
     ) -> AdmissionResult:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 from sqlalchemy import Connection
 from sqlalchemy.engine import URL, make_url
@@ -62,6 +62,11 @@ class Backend:
     """
     external_options: Mapping[str, object] = field(default_factory=dict[str, object])
     """Arguments of `create_engine` for an application's own connections."""
+    is_aborted: Callable[[Any], bool] | None = None
+    """A function that returns whether an error aborted a driver connection's transaction.
+
+    Without it, every write on an application's own connection needs a savepoint.
+    """
     external_notify: Callable[[Connection, str, float], None] | None = None
     """A function that sends a notification on an application's connection.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
 
@@ -20,7 +20,7 @@ from sqlalchemy.exc import DBAPIError
 
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._tasks import Background
-from actorjobs.errors import StorePermissionDenied, StoreUnavailable, ValueRejected
+from actorjobs.errors import StorePermissionDenied, StoreUnavailable, TransactionRolledBack, ValueRejected
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -36,6 +36,9 @@ OnNotification = Callable[[str | None], None]
 The text is a topic, optionally followed by the IDs of the addressed workers, separated
 by spaces. `None` means that anything may have changed.
 """
+
+Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
+"""A function that opens a transaction, or a savepoint if a transaction is already open."""
 
 TransactionHint: TypeAlias = Literal["text", "one statement", "one write"]
 """A promise about a transaction's contents, which lets some databases run it faster.
@@ -216,6 +219,14 @@ def value_rejected(error: Exception) -> ValueRejected:
     """
     cause = error.orig if isinstance(error, DBAPIError) else error
     return ValueRejected(f"The store rejected a value of this run ({type(cause).__name__}).")
+
+
+def aborted_error() -> TransactionRolledBack:
+    """Build the error for a commit of the caller's transaction after it was aborted."""
+    return TransactionRolledBack(
+        "Nothing was committed, because an earlier database error aborted the transaction. Retry the transaction "
+        "from the beginning. To continue after such an error, make the call that can fail inside a savepoint."
+    )
 
 
 def unavailable_error(

@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
@@ -64,6 +64,29 @@ class Dialect(ABC):
         Set `uniform` if the runs come from one `Envelopes` and so differ only in
         `PER_RUN_COLUMNS`.
         """
+
+    def can_insert_one(self, envelope: Envelope) -> bool:
+        """Return `True` if `try_insert_one` supports the envelope."""
+        return False
+
+    def try_insert_one(
+        self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
+    ) -> bool:
+        """Insert a run with one statement that leaves the session's settings unchanged.
+
+        Args:
+            connection: A connection of the store or of the application.
+            namespace: The run's namespace.
+            new: The run, which must not be unique.
+            lock_timeout: The time to wait for the run's idempotency key, if it has one.
+            schema: For an application's connection, a value from `in_user_transaction`
+                that is known to identify the store's schema.
+
+        Returns:
+            `False` if nothing was inserted, because the run conflicts with another run,
+            or because the session has another schema or unsuitable settings.
+        """
+        return False
 
     @abstractmethod
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:

@@ -8,18 +8,19 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from operator import gt, itemgetter
 from typing import Any, TypeAlias, cast
 
 import orjson
+from sqlalchemy import Double, TextClause, bindparam, text
 
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import Envelope, is_run_id
-from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, ShortText
+from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, ShortText, UtcDateTime
 from actorjobs._store.schema.tables import runs
 from actorjobs.errors import ActorJobsError, InvalidOption
 
@@ -57,6 +58,11 @@ PER_RUN_COLUMNS = ("id", "payload", "traceparent")
 They are in the same order as the values in `Envelopes.entries`.
 """
 
+_TIMING_TYPES: Mapping[str, Any] = {
+    **dict.fromkeys(("now", "run_at"), UtcDateTime),
+    **dict.fromkeys(("delay", "expires_in", "key_expires_in"), Double),
+}
+
 _MAX_INTEGER = 2**31 - 1
 _MAX_SECONDS = 100 * 365 * 86400.0
 
@@ -93,7 +99,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     """
     fields = vars(envelope)
     row = dict(zip(_ENVELOPE_COLUMNS, _get_values(fields), strict=False))
-    texts = [text or "" for text in _get_texts(fields)]
+    texts = [value or "" for value in _get_texts(fields)]
     joined = "".join(texts)
     if "\0" in joined or not joined.isascii() or any(map(gt, map(len, texts), _MAX_LENGTHS)):
         _check_texts(texts)
@@ -164,6 +170,55 @@ def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime],
         "expires_at": None if expires_in is None else to_database(now + timedelta(seconds=expires_in)),
         "key_expires_at": None if key_expires_in is None else to_database(now + timedelta(seconds=key_expires_in)),
     }
+
+
+def present_values(namespace: str, new: NewRun) -> dict[str, Any]:
+    """Return the parameters of `build_single_insert`: the run's values that are not null."""
+    envelope, row = new
+    values = {
+        **row,
+        "namespace": namespace,
+        "delay": envelope.delay or None,
+        "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
+        "expires_in": envelope.expires_in,
+        "key_expires_in": envelope.key_expires_in,
+    }
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def build_single_insert(names: Sequence[str], table: str, *, now: str, seconds: str, timestamp: str) -> str:
+    """Build an `INSERT ... SELECT` for one run, up to the end of the select list.
+
+    The statement computes the same columns as `add_timestamps`.
+
+    Args:
+        names: The names of the parameters.
+        table: The quoted name of the runs table.
+        now: An expression for the current time that is constant within a statement,
+            unless the time is bound as the parameter `now`.
+        seconds: A template for an interval of `{}` seconds.
+        timestamp: A template that casts `{}` to a timestamp.
+    """
+    if "now" in names:
+        now = timestamp.format(":now")
+    due = f"{now} + {seconds.format(':delay')}" if "delay" in names else now
+    if "run_at" in names:
+        due = f"GREATEST({due}, {timestamp.format(':run_at')})"
+    values = {name: f":{name}" for name in names if name in runs.c}
+    values["state"] = "'queued'" if due == now else f"CASE WHEN {due} > {now} THEN 'scheduled' ELSE 'queued' END"
+    values["inserted_at"] = now
+    values["available_at"] = due
+    for column, name in (("expires_at", "expires_in"), ("key_expires_at", "key_expires_in")):
+        if name in names:
+            values[column] = f"{now} + {seconds.format(f':{name}')}"
+    table = table.replace(":", r"\:")  # Otherwise, `text` would read a colon as the start of a parameter.
+    return f"INSERT INTO {table} ({', '.join(values)}) SELECT {', '.join(values.values())}"
+
+
+def bind_types(sql: str, names: Sequence[str]) -> TextClause:
+    """Build a statement whose parameters are converted like the columns of the same name."""
+    types = (runs.c[name].type if name in runs.c else _TIMING_TYPES.get(name) for name in names)
+    return text(sql).bindparams(*(bindparam(name, type_=kind) for name, kind in zip(names, types, strict=True)))
 
 
 def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime) -> str | None:

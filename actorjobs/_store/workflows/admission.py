@@ -143,6 +143,12 @@ class Admission:
     def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
         return any(any(_REFERENCES(envelope)) for envelope in envelopes)
 
+    def is_needed_without_conflict(self, envelope: Envelope) -> bool:
+        return envelope.unique is not None or has_dependencies(envelope)
+
+    def lock_timeout(self, envelope: Envelope) -> float | None:
+        return KEY_LOCK_TIMEOUT if has_exclusive_key(envelope) else None
+
     def admit(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
     ) -> AdmissionResult:

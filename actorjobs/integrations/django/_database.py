@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 from django.db import connections, transaction
 
 from actorjobs._store.backends.external import ExternalDatabase
+from actorjobs._store.sql.database import aborted_error
 from actorjobs.errors import InvalidOption
 
 UNSUPPORTED_URL_OPTIONS = frozenset(
@@ -61,6 +62,7 @@ def external_database(alias: str) -> ExternalDatabase:
         partial(transaction.atomic, using=alias),
         partial(_renew, alias),
         partial(_after_commit, alias),
+        partial(_guard_commit, alias),
     )
 
 
@@ -74,6 +76,28 @@ def _after_commit(alias: str, call: Callable[[], object]) -> None:
         transaction.on_commit(call, using=alias)
 
 
+def _guard_commit(alias: str, is_aborted: Callable[[Any], bool]) -> None:
+    """Make this thread's next commit fail if its transaction is still aborted by then.
+
+    PostgreSQL would roll back instead and report no error, so Django would run the
+    `on_commit` callbacks. `set_rollback` is no remedy, because it makes `atomic` roll back
+    silently. Django has no hook before a commit, so the method is wrapped for one call.
+    """
+    connection: Any = connections[alias]
+    if connection.connection is None or not is_aborted(connection.connection):
+        return
+
+    def commit() -> None:
+        connection.validate_no_atomic_block()
+        del connection.commit
+        if connection.connection is not None and is_aborted(connection.connection):
+            connection.rollback()
+            raise aborted_error()
+        connection.commit()
+
+    connection.commit = commit
+
+
 def _renew(alias: str) -> bool:
     """Discard this thread's connection if it is broken.
 
@@ -82,7 +106,7 @@ def _renew(alias: str) -> bool:
     """
     connection = connections[alias]
     connection.errors_occurred = True
-    if connection.in_atomic_block:
+    if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
         return False
     connection.close_if_unusable_or_obsolete()
     return True

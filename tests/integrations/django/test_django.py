@@ -77,12 +77,12 @@ print(database_url("default"))
 
 
 def test_jobs(tmp_path: Path) -> None:
-    run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases")
+    run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases")
 
 
 @pytest.mark.long
 def test_jobs_on_a_server(server_url: str) -> None:
-    run_cases(server_url, "job_cases", "durable_cases")
+    run_cases(server_url, "job_cases", "durable_cases", "transaction_cases")
 
 
 @needs_tasks

@@ -13,21 +13,22 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence, Sized
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
+from functools import cache
 from math import ceil
 from typing import Any, TypeAlias, TypeVar
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Table, func, text
+from sqlalchemy import ColumnElement, Connection, Table, TextClause, func, text
 from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Envelope, RunState, has_exclusive_key
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.sql.dialect import Dialect, json_path
-from actorjobs._store.sql.new_rows import NewRun, add_timestamps
+from actorjobs._store.sql.new_rows import NewRun, add_timestamps, bind_types, build_single_insert, present_values
 from actorjobs._store.sql.rows import Row, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
@@ -72,6 +73,9 @@ This is well below the default `max_allowed_packet` of 16 MiB.
 IN_USER_TRANSACTION = "actorjobs_user_transaction"
 """The `info` key that marks a connection as being in the caller's transaction."""
 _DUPLICATE_ENTRY = 1062
+_IS_SESSION_SUITABLE = """CAST(DATABASE() AS binary) = CAST(:database AS binary)
+  AND LOCATE('STRICT_', @@sql_mode) > 0 AND LOCATE('EMPTY_STRING_IS_NULL', @@sql_mode) = 0"""
+"""The condition that a caller's session uses the store's database and alters no values."""
 _LOCK_ORDER = ("idempotency_key", "unique_digest", "tenant", "job", "id")
 _ATTEMPT_FIELDS = (
     *("run_id", "attempt", "outcome", "state", "attempted_at", "ended_at", "owner", "actor", "error", "span_id"),
@@ -110,6 +114,25 @@ class MysqlDialect(Dialect):
             for index in _insert(connection, chunk, values):
                 inserted[index] = True
         return inserted
+
+    def can_insert_one(self, envelope: Envelope) -> bool:
+        # A key needs `lock_timeout_scope` and `_find_held_keys`, which are statements too.
+        return not has_exclusive_key(envelope)
+
+    def try_insert_one(
+        self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
+    ) -> bool:
+        values = present_values(namespace, new)
+        if self._clock.is_virtual:
+            values["now"] = self._clock.now()
+        if schema is not None:
+            values["database"] = schema
+        try:
+            return connection.execute(_build_insert_one(tuple(values), schema), values).rowcount == 1
+        except IntegrityError as error:
+            if ERRORS.code(error) != _DUPLICATE_ENTRY:
+                raise
+            return False
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = (namespace, request.queue)
@@ -292,6 +315,21 @@ def _find_held_keys(
         rows = connection.exec_driver_sql(query, (namespace, tenant, job, *names))
         held |= {(tenant, job, row[0]) for row in rows}
     return held
+
+
+@cache
+def _build_insert_one(names: tuple[str, ...], database: str | None) -> TextClause:
+    """Build the statement of `try_insert_one`."""
+    # With an unqualified name, the statement would fail in a database without the table.
+    qualifier = "" if database is None else f"`{database.replace('`', '``')}`."
+    insert = build_single_insert(
+        names,
+        f"{qualifier}actorjobs_runs",
+        now=SYNTAX.now,
+        seconds="INTERVAL ROUND({} * 1000000) MICROSECOND",
+        timestamp="CAST({} AS datetime(6))",
+    )
+    return bind_types(insert if database is None else f"{insert} FROM DUAL WHERE {_IS_SESSION_SUITABLE}", names)
 
 
 def _insert(connection: Connection, indexes: Sequence[int], rows: dict[int, tuple[Any, ...]]) -> list[int]:

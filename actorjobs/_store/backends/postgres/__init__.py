@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from sqlalchemy import Connection
 from sqlalchemy.engine import URL
 
@@ -14,6 +16,9 @@ from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
 
+_IN_ERROR = 3
+"""The status of an aborted transaction in libpq (`PQTRANS_INERROR`)."""
+
 
 def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
     from actorjobs._store.backends.postgres.database import PostgresDatabase
@@ -25,6 +30,10 @@ def _create_dialect(clock: Clock) -> Dialect:
     from actorjobs._store.backends.postgres.dialect import PostgresDialect
 
     return PostgresDialect(clock)
+
+
+def _is_aborted(driver_connection: Any) -> bool:
+    return bool(driver_connection.info.transaction_status == _IN_ERROR)
 
 
 def _notify(connection: Connection, topic: str, count: float) -> None:
@@ -44,6 +53,7 @@ BACKEND = Backend(
     parse_url=parse_url,
     external_drivers={"psycopg": "psycopg", "psycopg2": "psycopg2"},
     external_options={"use_native_hstore": False},
+    is_aborted=_is_aborted,
     external_notify=_notify,
     busy_connections=busy_connections,
     read_server_info=read_server_info,

@@ -82,20 +82,25 @@ class _Direct:
     def __init__(self, engine: Engine, pooled: Any = None) -> None:
         self._engine = engine
         self._pooled = pooled
-        self._compiled: dict[TextClause, tuple[str, tuple[str, ...]]] = {}
+        self._compiled: dict[TextClause, tuple[str, list[tuple[str, Any]]]] = {}
+        """The SQL of each statement, and the name and bind processor of its parameters."""
 
     def execute(self, statement: Any, values: Any = None) -> Any:
         if not isinstance(statement, TextClause):
             with self._engine.connect() as connection:
                 return connection.execute(statement, values).freeze()()
         if statement not in self._compiled:
-            compiled: Any = statement.compile(dialect=self._engine.dialect)
-            self._compiled[statement] = (str(compiled), tuple(compiled.positiontup))
-        sql, names = self._compiled[statement]
+            dialect = self._engine.dialect
+            compiled: Any = statement.compile(dialect=dialect)
+            types = {name: compiled.binds[name].type.dialect_impl(dialect) for name in compiled.positiontup}
+            processors = [(name, types[name].bind_processor(dialect)) for name in compiled.positiontup]
+            self._compiled[statement] = (str(compiled), processors)
+        sql, processors = self._compiled[statement]
+        arguments = [process(values[name]) if process else values[name] for name, process in processors]
         pooled: Any = self._pooled or self._engine.pool.connect()
         driver = pooled.driver_connection
         try:
-            return await_only(driver.fetch(sql, *[values[name] for name in names]))
+            return await_only(driver.fetch(sql, *arguments))
         except BaseException as error:
             has_response = hasattr(error, "sqlstate") or isinstance(error, ValueError)
             # After a cancellation or timeout, the connection may still be busy.

@@ -13,7 +13,8 @@ import random
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from functools import cache
+from typing import Any, NamedTuple
 
 import orjson
 from sqlalchemy import (
@@ -34,7 +35,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -50,7 +51,15 @@ from actorjobs._store.schema.tables import (
     steps,
 )
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.new_rows import COLUMNS, PER_RUN_COLUMNS, TIMESTAMP_COLUMNS, NewRun
+from actorjobs._store.sql.new_rows import (
+    COLUMNS,
+    PER_RUN_COLUMNS,
+    TIMESTAMP_COLUMNS,
+    NewRun,
+    bind_types,
+    build_single_insert,
+    present_values,
+)
 from actorjobs._store.sql.rows import (
     CLAIMED_SQL,
     STEP_COLUMNS,
@@ -144,6 +153,42 @@ _ADD_UNIFORM = _ADD % (
     f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in PER_RUN_COLUMNS)})"
     f" AS own ({', '.join(PER_RUN_COLUMNS)})",
 )
+
+
+class _RunsTable(NamedTuple):
+    """The runs table that a session's search path leads to."""
+
+    oid: int | None
+    qualified_name: str
+
+
+# The aggregate consumes the insert before the outer select list restores the setting.
+_WITH_LOCK_TIMEOUT = """
+WITH previous AS MATERIALIZED (
+  SELECT current_setting('lock_timeout') AS setting, set_config('lock_timeout', :lock_timeout, true)),
+inserted AS ({insert} FROM previous {conditions})
+SELECT count(*), set_config('lock_timeout', (SELECT setting FROM previous), true) FROM inserted
+"""
+
+
+@cache
+def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None) -> TextClause:
+    """Build the statement of `try_insert_one`, whose first column counts the new rows."""
+    insert = build_single_insert(
+        names,
+        # With an unqualified name, a search path without the table would abort the
+        # caller's transaction.
+        runs.name if table is None else table.qualified_name,
+        now="statement_timestamp()",
+        seconds="CAST({} AS float8) * interval '1 second'",
+        timestamp="CAST({} AS timestamptz)",
+    )
+    conditions = "ON CONFLICT DO NOTHING RETURNING 1"
+    if table is not None:
+        conditions = f"WHERE to_regclass('actorjobs_runs') = CAST({table.oid} AS oid) {conditions}"
+    template = _WITH_LOCK_TIMEOUT if "lock_timeout" in names else "{insert} {conditions}"
+    return bind_types(template.format(insert=insert, conditions=conditions), names)
+
 
 _IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
 
@@ -293,7 +338,9 @@ _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 # Prefer index scans, as on the store's own connections.
 _ENTER_USER_TRANSACTION = text("""
 SELECT current_setting('lock_timeout') AS lock_timeout, current_setting('enable_seqscan') AS enable_seqscan,
-  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid, set_config('enable_seqscan', 'off', true)
+  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid,
+  (pg_identify_object(CAST('pg_class' AS regclass), to_regclass('actorjobs_runs'), 0)).identity AS runs_name,
+  set_config('enable_seqscan', 'off', true)
 """)
 _RESTORE_SETTINGS = text("""
 SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqscan', :enable_seqscan, true)
@@ -380,6 +427,17 @@ class PostgresDialect(Dialect):
             # If a group repeats an ID, only the first envelope counts as inserted.
             added.discard(row["id"])
         return inserted
+
+    def can_insert_one(self, envelope: Envelope) -> bool:
+        return True
+
+    def try_insert_one(
+        self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
+    ) -> bool:
+        values = present_values(namespace, new) | self._time_parameters()
+        if lock_timeout is not None:
+            values["lock_timeout"] = f"{1000 * lock_timeout:.0f}ms"
+        return any(row[0] for row in list(connection.execute(_build_insert_one(tuple(values), schema), values)))
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = {"ns": namespace, "queue": request.queue} | self._time_parameters()
@@ -469,7 +527,7 @@ class PostgresDialect(Dialect):
     def in_user_transaction(self, connection: Connection) -> Generator[object]:
         previous: Any = connection.execute(_ENTER_USER_TRANSACTION).one()
         try:
-            yield previous.runs_oid
+            yield _RunsTable(previous.runs_oid, previous.runs_name)
         except ActorJobsError:
             connection.execute(_RESTORE_SETTINGS, previous._asdict())
             raise

@@ -1,0 +1,147 @@
+"""Cases for Django's test runner that cover the cost and the failures of a dispatch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from typing import Any
+from unittest import mock, skipUnless
+
+import pytest
+from django.db import InternalError, connection, connections, transaction
+from django.test import TransactionTestCase
+
+import actorjobs as aj
+from actorjobs._store.workflows import admission
+from actorjobs.integrations.django.runtime import runtime
+from tests.integrations.django.job_cases import get_state
+from tests.integrations.django.shop.jobs import double
+from tests.integrations.django.shop.models import Order
+
+
+def query(sql: str) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone() if cursor.description else None
+
+
+@contextmanager
+def logged_statements() -> Generator[list[str]]:
+    """Collect the first word of each statement that PostgreSQL logs for this connection."""
+    words: list[str] = []
+    query("SET log_statement = 'all'; SET client_min_messages = log")
+    connection.connection.add_notice_handler(lambda notice: words.append(notice.message_primary.split()[1]))
+    try:
+        yield words
+    finally:
+        connection.close()
+
+
+class Statements(TransactionTestCase):
+    def setUp(self) -> None:
+        double.dispatch_sync(0)  # The first dispatch verifies the schema.
+
+    @skipUnless(connection.vendor == "postgresql", "The case is specific to PostgreSQL.")
+    def test_dispatch_is_an_insert_and_a_notification(self) -> None:
+        with logged_statements() as words:
+            double.dispatch_sync(1)
+            assert words == ["INSERT", "SELECT"]
+            words.clear()
+            with transaction.atomic():
+                double.options(delay=5).dispatch_sync(1)
+                double.options(idempotency_key="k").dispatch_sync(1)
+            assert words == ["BEGIN", "INSERT", "WITH", "COMMIT", "SELECT"]
+
+    @skipUnless(connection.vendor == "mysql", "The case is specific to MySQL and MariaDB.")
+    def test_dispatch_is_an_insert_in_a_savepoint(self) -> None:
+        with transaction.atomic():
+            before = int(query("SHOW SESSION STATUS LIKE 'Questions'")[1])
+            double.dispatch_sync(1)
+            after = int(query("SHOW SESSION STATUS LIKE 'Questions'")[1])
+        assert after - before == 4  # The count includes its own query.
+
+    def test_conflict_leaves_the_transaction_usable(self) -> None:
+        keyed = double.options(idempotency_key="k")
+        with transaction.atomic():
+            first = keyed.dispatch_sync(1)
+            assert keyed.dispatch_sync(1).id == first.id
+            with pytest.raises(aj.IdempotencyConflict):
+                keyed.dispatch_sync(2)
+            Order.objects.create(total=1)
+        assert get_state(first.id) is not None
+        assert Order.objects.count() == 1
+
+    def test_bulk_dispatch_is_atomic_in_autocommit_mode(self) -> None:
+        first = double.envelope(1)
+        crash = mock.patch(f"{admission.__name__}.take_over", side_effect=ZeroDivisionError)  # After the insert.
+        with crash, pytest.raises(ZeroDivisionError):
+            runtime.sync_client.accept([first, double.envelope(2)])
+        assert get_state(first.id) is None
+
+
+@skipUnless(connection.vendor == "postgresql", "Only PostgreSQL aborts a transaction after an error.")
+class Failures(TransactionTestCase):
+    """Another open transaction holds an idempotency key, so dispatching with it fails."""
+
+    def setUp(self) -> None:
+        self.enterContext(mock.patch.object(admission, "KEY_LOCK_TIMEOUT", 0.05))
+        own = connections["default"]
+        connections["default"] = self.enterContext(closing(own.copy()))
+        transaction.set_autocommit(False)
+        double.options(idempotency_key="held").dispatch_sync(1)
+        connections["default"] = own
+
+    def fail_dispatch(self) -> None:
+        double.options(idempotency_key="held").dispatch_sync(1)
+
+    def catch_failure(self) -> None:
+        with pytest.raises(aj.StoreUnavailable, match="locked by another transaction"):
+            self.fail_dispatch()
+
+    def test_autocommit_continues(self) -> None:
+        self.catch_failure()
+        assert get_state(double.dispatch_sync(1).id) is not None
+
+    def test_block_that_catches_the_error_cannot_commit(self) -> None:
+        callback = mock.Mock()
+        with pytest.raises(aj.TransactionRolledBack, match="Nothing was committed"), transaction.atomic():
+            Order.objects.create(total=1)
+            transaction.on_commit(callback)
+            self.catch_failure()
+        with transaction.atomic():
+            Order.objects.create(total=2)
+        assert [order.total for order in Order.objects.all()] == [2]
+        callback.assert_not_called()
+
+    def test_inner_block_that_catches_the_error_cannot_commit(self) -> None:
+        with pytest.raises(InternalError), transaction.atomic(), transaction.atomic():
+            self.catch_failure()
+
+    def test_outer_block_continues_after_an_inner_block_fails(self) -> None:
+        with transaction.atomic():
+            Order.objects.create(total=1)
+            with pytest.raises(aj.StoreUnavailable), transaction.atomic():
+                self.fail_dispatch()
+            run = double.dispatch_sync(1)
+        assert Order.objects.count() == 1
+        assert get_state(run.id) is not None
+
+    def test_uncaught_error_does_not_affect_the_next_transaction(self) -> None:
+        for _ in range(2):
+            with pytest.raises(aj.StoreUnavailable), transaction.atomic():
+                self.fail_dispatch()
+        with transaction.atomic():
+            Order.objects.create(total=1)
+        assert Order.objects.count() == 1
+
+    def test_manual_transaction_cannot_commit(self) -> None:
+        transaction.set_autocommit(False)
+        try:
+            Order.objects.create(total=1)
+            self.catch_failure()
+            with pytest.raises(aj.TransactionRolledBack):
+                transaction.commit()
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+        assert Order.objects.count() == 0
