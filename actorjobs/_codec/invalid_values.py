@@ -53,34 +53,49 @@ def format_key(key: str) -> str:
     return ascii(key if len(key) <= _MAX_KEY_LENGTH else key[:_MAX_KEY_LENGTH] + "...")
 
 
-def is_trivially_valid(value: object, max_depth: int = MAX_DEPTH) -> bool:
+def is_trivially_valid(value: object, *, plain_only: bool = False) -> bool:
     """Check quickly that a value has no NaN, infinity, or excess nesting.
+
+    With `plain_only`, the value must also consist of the types that JSON is decoded to.
 
     Returns:
         `True` if the value is valid. `False` is inconclusive and means that the value
         needs a full search.
     """
-    kind = type(value)
-    if kind is float:
-        return math.isfinite(cast("float", value))
-    if kind is dict:
-        children: Iterable[object] = cast("dict[object, object]", value).values()
-    elif kind in _SEQUENCES:
-        children = cast("Iterable[object]", value)
-    elif isinstance(value, BaseModel):
-        children = (*vars(value).values(), *(value.__pydantic_extra__ or {}).values())
-    else:
-        return kind in _ATOMS
-    if max_depth == 0:
-        return False
-    for child in children:  # noqa: SIM110 - a generator for all() would cost twice as much
-        if type(child) not in _ATOMS and not is_trivially_valid(child, max_depth - 1):
+    return _are_trivially_valid((value,), MAX_DEPTH, plain_only)
+
+
+def _are_trivially_valid(values: Iterable[Any], max_depth: int, plain_only: bool) -> bool:
+    # Recurse only for containers, because calls take most of the time for a large value.
+    for value in values:
+        kind: object = type(value)  # pyright: ignore[reportUnknownVariableType]
+        if kind in _JSON_ATOMS:
+            continue
+        children: Iterable[Any]
+        if kind is dict:
+            children = value.values()
+        elif kind is list:
+            children = value
+        elif kind is float and math.isfinite(value):
+            continue
+        elif plain_only:
+            return False
+        elif kind in _OTHER_ATOMS:
+            continue
+        elif kind in _OTHER_SEQUENCES:
+            children = value
+        elif isinstance(value, BaseModel):
+            children = (*vars(value).values(), *(value.__pydantic_extra__ or {}).values())
+        else:
+            return False
+        if max_depth == 0 or not _are_trivially_valid(children, max_depth - 1, plain_only):
             return False
     return True
 
 
-_SEQUENCES = frozenset({list, tuple, set, frozenset})
-_ATOMS = frozenset({str, int, bool, type(None), bytes, datetime, date, time, timedelta, UUID, Decimal})
+_JSON_ATOMS = frozenset({str, int, bool, type(None)})
+_OTHER_ATOMS = frozenset({bytes, datetime, date, time, timedelta, UUID, Decimal})
+_OTHER_SEQUENCES = frozenset({tuple, set, frozenset})
 
 
 def find_invalid(value: object, *, with_pydantic: bool = False) -> InvalidValue | None:

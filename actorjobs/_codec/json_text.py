@@ -116,10 +116,16 @@ def _check(raw: bytes, value: object, *, what: str, limit: int, error: ErrorClas
     # violation.
     if len(raw) > limit:
         raise _too_large_error(raw, what, limit, error)
-    has_nul = b"\\u0000" in raw
-    may_be_invalid = b"null" in raw or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH
-    if has_nul or (may_be_invalid and not is_trivially_valid(value)):
+    if _may_contain_nul(raw) or (_may_be_nan_or_deep(raw) and not is_trivially_valid(value)):
         _reject_invalid(value, what, error)
+
+
+def _may_contain_nul(raw: bytes) -> bool:
+    return b"\\" in raw and b"\\u0000" in raw  # Searching for a single byte is ten times faster.
+
+
+def _may_be_nan_or_deep(raw: bytes) -> bool:
+    return b"null" in raw or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH
 
 
 def _reject(
@@ -234,9 +240,10 @@ class TypeCodec:
             raw = orjson.dumps(written)
         except Exception as failure:  # Serializers are user code and may raise anything.
             _reject(value, self._what, self._error, with_pydantic=True, reason=_describe_failure(failure))
-        _check(raw, written, what=self._what, limit=self._limit, error=self._error)
-        if b"null" in raw and not is_trivially_valid(value):  # Pydantic writes NaN as null in an `Any` field.
-            _reject_invalid(value, self._what, self._error, with_pydantic=True)
+        if not self._is_trivially_valid(value, written, raw):
+            _check(raw, written, what=self._what, limit=self._limit, error=self._error)
+            if b"null" in raw and not is_trivially_valid(value):  # Pydantic writes NaN as null in an `Any` field.
+                _reject_invalid(value, self._what, self._error, with_pydantic=True)
         received = self.decode(raw)
         if self.secret_names and b"**********" in raw:
             raise self._error(
@@ -246,6 +253,25 @@ class TypeCodec:
         if self._may_change:
             self._check_unchanged(value, received)
         return written, raw.decode()
+
+    def encode_text(self, value: object) -> str:
+        """Serialize an instance and return only its JSON text."""
+        # Plain JSON always survives the round trip, so it does not have to be decoded.
+        if self._is_any and is_trivially_valid(value, plain_only=True):
+            with suppress(TypeError):  # `encode` raises the error again, with its path.
+                raw = orjson.dumps(value)
+                if len(raw) <= self._limit and not _may_contain_nul(raw):
+                    return raw.decode()
+        return self.encode(value)[1]
+
+    def _is_trivially_valid(self, value: object, written: object, raw: bytes) -> bool:
+        """Check an instance and its JSON value, traversing only the instance if possible."""
+        if len(raw) > self._limit or _may_contain_nul(raw):
+            return False
+        if not _may_be_nan_or_deep(raw):
+            return True
+        # A custom serializer can add NaN or nesting that the instance does not have.
+        return is_trivially_valid(value) and (not self._may_change or written == value or is_trivially_valid(written))
 
     def _check_unchanged(self, sent: object, received: object) -> None:
         change = find_change(sent, received, allow_untyped=self._allow_untyped)

@@ -106,7 +106,7 @@ class JobSignature:
         """
         if value is None and self.returns_none:
             return None
-        return self.result.encode(self.result.conform(value))[1]
+        return self.result.encode_text(self.result.conform(value))
 
     @property
     def hidden_fields(self) -> frozenset[str]:

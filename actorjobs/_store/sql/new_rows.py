@@ -117,10 +117,11 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
         raise InvalidOption("The run would expire before its delay has elapsed. Increase expires_in.")
     for name in _JSON_COLUMNS:
         row[name] = encode(row[name], what=name) if row[name] else None
+    # The dispatch has already validated the payload, but middleware may have changed it in place.
     row["payload"] = encode(envelope.payload)
     row["tenant"] = envelope.tenant or ""
     row["deduplication_key"] = envelope.deduplication_key or envelope.idempotency_key
-    row["fingerprint"] = None if envelope.idempotency_key is None else fingerprint(envelope)
+    row["fingerprint"] = None if envelope.idempotency_key is None else fingerprint(envelope, row["payload"])
     row["uniqueness_config"] = row["unique_digest"] = None
     unique = envelope.unique
     if unique is not None:
@@ -138,12 +139,13 @@ def _check_texts(texts: Sequence[str]) -> None:
             raise InvalidOption(f"{name} contains a NUL character or a lone surrogate, which cannot be stored.")
 
 
-def fingerprint(envelope: Envelope) -> str:
+def fingerprint(envelope: Envelope, payload_json: str | None = None) -> str:
     """Hash the payload and the constructor arguments.
 
-    The hash reveals when an idempotency key is reused with different arguments.
+    The hash reveals when an idempotency key is reused with different arguments. Pass
+    `payload_json` if the payload is already encoded.
     """
-    parts = [decode(encode(part)) for part in (envelope.payload, envelope.constructor_args)]
+    parts = [decode(payload_json or encode(envelope.payload)), decode(encode(envelope.constructor_args))]
     content = orjson.dumps(parts, option=orjson.OPT_SORT_KEYS)
     return sha256(content).hexdigest()
 
