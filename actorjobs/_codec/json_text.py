@@ -265,13 +265,15 @@ class TypeCodec:
         return self.encode(value)[1]
 
     def _is_trivially_valid(self, value: object, written: object, raw: bytes) -> bool:
-        """Check an instance and its JSON value, traversing only the instance if possible."""
+        """Check an instance and its JSON value with one traversal. `False` is inconclusive."""
         if len(raw) > self._limit or _may_contain_nul(raw):
             return False
         if not _may_be_nan_or_deep(raw):
             return True
+        if not self._may_change:
+            return is_trivially_valid(value)
         # A custom serializer can add NaN or nesting that the instance does not have.
-        return is_trivially_valid(value) and (not self._may_change or written == value or is_trivially_valid(written))
+        return is_trivially_valid(value, plain_only=True) and written == value
 
     def _check_unchanged(self, sent: object, received: object) -> None:
         change = find_change(sent, received, allow_untyped=self._allow_untyped)
