@@ -119,6 +119,7 @@ class UserTransactions:
         except driver_error as error:
             raise DBAPIError.instance(None, None, error, driver_error) from error
         except DBAPIError as error:
+            self._verified_engines.pop(connection.engine, None)  # The schema may have been renamed.
             if not self._context.database.has_rolled_back(error):
                 event.listen(connection, "commit", _fail_if_aborted, once=True)
                 raise

@@ -251,7 +251,7 @@ async def test_commit_fails_after_an_error_that_aborted_the_transaction(
             await session.commit()
         await session.rollback()
 
-        [kept] = await store.dispatches.insert_all([envelope()], session)
+        [kept] = await store.dispatches.insert_all([envelope()], session)  # This verifies the engine again.
         savepoint = await session.begin_nested()
         await session.execute(forbid)
         with pytest.raises(ValueRejected):

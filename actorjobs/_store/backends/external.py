@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -92,6 +92,7 @@ class ExternalDatabase:
         self.in_flight = 0
         self.has_autocommit = False
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
+        self._connection = connection
         self._atomic = atomic
         self._renew = renew
         self._after_commit = after_commit
@@ -184,12 +185,14 @@ class ExternalDatabase:
             self._pending.__dict__[topic] = self._pending.__dict__.get(topic, 0) + count
             self._after_commit(partial(self._send_pending, send, topic))
 
-    def _send_pending(self, send: Callable[[Connection, str, float], None], topic: str) -> None:
+    def _send_pending(self, send: Callable[[Any, str, float], None], topic: str) -> None:
         count = self._pending.__dict__.pop(topic, 0)
         if count:
-            # If this fails, workers still find the run by polling.
-            with suppress(ActorJobsError):
-                self.write_unwrapped(lambda connection, _: send(connection, topic, count))
+            try:
+                with suppress_instrumentation():
+                    send(self._connection(), topic, count)
+            except Exception:  # The run is committed, and workers still find it by polling.
+                self._renew()
 
     async def wipe(self, *, erased: bool) -> str | None:
         return None

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from sqlalchemy import Connection
 from sqlalchemy.engine import URL, make_url
 
 from actorjobs._store.schema.columns import SchemaAdapter
@@ -67,10 +66,10 @@ class Backend:
 
     Without it, every write on an application's own connection needs a savepoint.
     """
-    external_notify: Callable[[Connection, str, float], None] | None = None
+    external_notify: Callable[[Any, str, float], None] | None = None
     """A function that sends a notification on an application's connection.
 
-    It receives the connection, the topic and the number of due runs.
+    It receives the driver connection, the topic and the number of due runs.
     """
 
     busy_connections: Callable[[URL], int] = lambda _url: 0

@@ -12,11 +12,13 @@ from django.db import InternalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 import actorjobs as aj
+from actorjobs._store.backends.external import resolve_sync
 from actorjobs._store.workflows import admission
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.job_cases import get_state
 from tests.integrations.django.shop.jobs import double
 from tests.integrations.django.shop.models import Order
+from tests.store.conformance.support import worker
 
 
 def query(sql: str) -> Any:
@@ -51,6 +53,24 @@ class Statements(TransactionTestCase):
                 double.options(delay=5).dispatch_sync(1)
                 double.options(idempotency_key="k").dispatch_sync(1)
             assert words == ["BEGIN", "INSERT", "WITH", "COMMIT", "SELECT"]
+
+    @skipUnless(connection.vendor == "postgresql", "The case is specific to PostgreSQL.")
+    def test_notification_addresses_two_of_many_workers(self) -> None:
+        store = runtime.sync_client.store
+        query("LISTEN actorjobs")
+        self.addCleanup(connection.close)
+        received: list[str] = []
+        connection.connection.add_notify_handler(lambda notification: received.append(notification.payload))
+        workers = {f"worker-{number}" for number in range(4)}
+        double.dispatch_sync(1)
+        for name in workers:
+            resolve_sync(store.workers.register(worker(name)))
+        query("UPDATE actorjobs_workers SET queues = ' default emails ', loop_lag = 0")
+        double.dispatch_sync(1)
+        query("SELECT 1")
+        assert received[0] == "default/emails"
+        topic, *recipients = received[1].split(" ")
+        assert (topic, len(workers.intersection(recipients))) == ("default/emails", 2)
 
     @skipUnless(connection.vendor == "mysql", "The case is specific to MySQL and MariaDB.")
     def test_dispatch_is_an_insert_in_a_savepoint(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import Connection
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.postgres.errors import ERRORS
@@ -36,10 +35,11 @@ def _is_aborted(driver_connection: Any) -> bool:
     return bool(driver_connection.info.transaction_status == _IN_ERROR)
 
 
-def _notify(connection: Connection, topic: str, count: float) -> None:
-    from actorjobs._store.backends.postgres.dialect import NOTIFY, notify_parameters
+def _notify(driver_connection: Any, topic: str, count: float) -> None:
+    from actorjobs._store.backends.postgres.dialect import build_single_notify
 
-    connection.execute(NOTIFY, notify_parameters({topic: count}))
+    with driver_connection.cursor() as cursor:
+        cursor.execute(*build_single_notify(topic, count))
 
 
 BACKEND = Backend(

@@ -82,15 +82,18 @@ _NOW = select(func.clock_timestamp(type_=UtcDateTime))
 
 CHANNEL = "actorjobs"
 FEW_RUNS = 20
+_RECIPIENTS = f"""(
+SELECT array_to_string((array_agg(id))[1:{{named}}], ' ') FROM (
+  SELECT id FROM actorjobs_workers w
+  WHERE {{named}} > 0 AND namespace = {{namespace}} AND {RESPONSIVE_SQL}
+    AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds' AND strpos(queues, {{padded_queue}}) > 0
+  ORDER BY random() LIMIT {{named}} + 1) chosen
+HAVING count(*) > {{named}})"""
+_TOPIC_RECIPIENTS = _RECIPIENTS.format(
+    named="named", namespace="split_part(topic.key, '/', 1)", padded_queue="' ' || split_part(topic.key, '/', 2) || ' '"
+)
 NOTIFY = text(f"""
-SELECT pg_notify('{CHANNEL}', topic.key || coalesce((
-  SELECT ' ' || array_to_string((array_agg(id))[1:named], ' ') FROM (
-    SELECT id FROM actorjobs_workers w
-    WHERE named > 0 AND namespace = split_part(topic.key, '/', 1) AND {RESPONSIVE_SQL}
-      AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds'
-      AND strpos(queues, ' ' || split_part(topic.key, '/', 2) || ' ') > 0
-    ORDER BY random() LIMIT named + 1) chosen
-  HAVING count(*) > named), ''))
+SELECT pg_notify('{CHANNEL}', concat_ws(' ', topic.key, {_TOPIC_RECIPIENTS}))
 FROM json_each_text(CAST(:topics AS json)) topic, CAST(topic.value AS int) named
 """)
 """The statement that notifies listening workers of topics such as `namespace/queue`.
@@ -103,8 +106,24 @@ serializes the commits of transactions that contain a notification.
 
 def notify_parameters(counts: Mapping[str, float]) -> dict[str, str]:
     """Build the parameters of `NOTIFY` from the number of due runs per topic."""
-    recipients = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
+    recipients = {topic: _count_recipients(count) for topic, count in counts.items()}
     return {"topics": orjson.dumps(recipients).decode()}
+
+
+def build_single_notify(topic: str, count: float) -> tuple[str, tuple[str, ...]]:
+    """Build `NOTIFY` for one topic, and its parameters, in psycopg's format.
+
+    This form is cheaper to plan, which matters because Django prepares no statements.
+    """
+    namespace, _, queue = topic.partition("/")
+    recipients = _RECIPIENTS.format(named=_count_recipients(count), namespace="%s", padded_queue="%s")
+    sql = f"SELECT pg_notify('{CHANNEL}', concat_ws(' ', CAST(%s AS text), {recipients}))"
+    return sql, (topic, namespace, f" {queue} ")
+
+
+def _count_recipients(due_runs: float) -> int:
+    """Return the number of workers to address, or 0 to address all of them."""
+    return int(due_runs) + 1 if due_runs <= FEW_RUNS else 0
 
 
 def direct_connection_query(driver_connection: Any, values: str) -> str:
