@@ -807,7 +807,7 @@ async def test_hot_statements_use_indexes(store: Store, admin: AsyncEngine) -> N
         "claim": (statements._claim, demand),
         "claim a poison candidate": (statements._claim_poison_candidates, demand),
         "next due": (statements._next, where),
-        "settle": (statements._settle, {"rows": settled % envelope().id}),
+        "settle": (statements._settle, {"rows": settled % envelope().id, "large": []}),
     }
     await _assert_index_scans(admin, hot)
 

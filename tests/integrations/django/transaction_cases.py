@@ -91,6 +91,11 @@ class Statements(TransactionTestCase):
         assert get_state(first.id) is not None
         assert Order.objects.count() == 1
 
+    def test_large_payloads_in_a_group_are_stored_unchanged(self) -> None:
+        group = [aj.Envelope(job="other", queue="default", payload='é"\\{},%s' * size) for size in (2000, 1, 3000)]
+        runtime.sync_client.accept(group)
+        assert [runtime.sync_client.read(sent.id)[0].payload for sent in group] == [sent.payload for sent in group]
+
     def test_bulk_dispatch_is_atomic_in_autocommit_mode(self) -> None:
         first = double.envelope(1)
         crash = mock.patch(f"{admission.__name__}.take_over", side_effect=ZeroDivisionError)  # After the insert.

@@ -133,6 +133,15 @@ class Settling(StoreFixtures):
             assert run.result == (None if result is None else json.loads(result))
 
     @pytest.mark.core
+    async def test_large_and_small_values_in_a_group_stay_with_their_runs(self, store: Store) -> None:
+        values = [[number, 'é"\\{},\n' * size] for number, size in enumerate((2000, 1, 0, 3000, 1, 2000))]
+        group = [envelope(payload=value) for value in values]
+        await accepted(store, *reversed(group))
+        settlements = [ending(claim, result=claim.payload) for claim in await take(store)]
+        await store.attempts.settle(settlements[::-1])
+        stored = [await store.runs.get(sent.id) for sent in group]
+        assert [(run.payload, run.result) for run in stored] == [(value, value) for value in values]
+
     async def test_errors_are_stored_with_their_attempts(self, store: Store, travel: Travel) -> None:
         await accepted(store, envelope(max_attempts=9))
         errors: list[ErrorInfo] = []

@@ -146,6 +146,24 @@ def _column_definition(column: str, table: Table = runs) -> str:
             return f"{column} text"
 
 
+LARGE_VALUE_LENGTH = 1024
+"""The length from which a payload or result is sent outside the JSON array of rows.
+
+Inside the array, its JSON text would be escaped again and then parsed twice by the server.
+"""
+_INLINE_OR_LARGE = "coalesce({row}.{column}, (CAST(:large AS text[]))[{row}.large_index])"
+
+
+def _encode_rows(rows: Sequence[dict[str, Any]], column: str) -> dict[str, Any]:
+    """Build the parameters `rows` and `large`, moving the column's large values out of the rows."""
+    large: list[str] = []
+    for row in rows:
+        if len(row[column] or "") >= LARGE_VALUE_LENGTH:
+            large.append(row.pop(column))
+            row["large_index"] = len(large)
+    return {"rows": orjson.dumps(rows).decode(), "large": large}
+
+
 # Compute all values in `d`. Runs that differ only in `PER_RUN_COLUMNS` share a single
 # row there, so their values are computed once.
 _ADD = f"""
@@ -156,7 +174,7 @@ WITH d AS MATERIALIZED (
     d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
   FROM json_to_recordset(CAST(:rows AS json)) AS d
     ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8,
-    key_expires_in float8, period float8),
+    key_expires_in float8, period float8, large_index int),
     (SELECT {{now}} AS now) t)
 INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))}, namespace)
 SELECT %s, CASE WHEN d.due > d.now THEN 'scheduled' ELSE 'queued' END, d.now, d.due, d.expires_at, d.key_expires_at, :ns
@@ -164,7 +182,7 @@ FROM d %s
 """
 _SELECT_EXPRESSIONS = {column: f"d.{column}" for column in COLUMNS} | {"unique_digest": "d.digest"}
 _ADD_EACH = _ADD % (
-    ", ".join(_SELECT_EXPRESSIONS.values()),
+    ", ".join((_SELECT_EXPRESSIONS | {"payload": _INLINE_OR_LARGE.format(row="d", column="payload")}).values()),
     "ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING id",
 )
 _ADD_UNIFORM = _ADD % (
@@ -285,7 +303,8 @@ WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
-    actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
+    actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
+    large_index int)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
@@ -295,7 +314,8 @@ locked AS MATERIALIZED (
     ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running'),
 settled AS (
   UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
-    failures = l.failures, lost_attempts = l.lost_attempts, result = l.result, error_group = l.error_group,
+    result = {_INLINE_OR_LARGE.format(row="l", column="result")},
+    failures = l.failures, lost_attempts = l.lost_attempts, error_group = l.error_group,
     reason = CASE WHEN l.is_canceled OR {KEEPS_REASON_SQL.format(state="l.state")} THEN u.reason ELSE l.reason END,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
@@ -427,7 +447,7 @@ class PostgresDialect(Dialect):
             # Most values are null, and omitting them halves what the server has to
             # parse.
             rows.append({name: value for name, value in (row | timing).items() if value is not None})
-        values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time_parameters()
+        values = _encode_rows(rows, "payload") | {"ns": namespace} | self._time_parameters()
         if uniform:
             # Send newline-separated text, because asyncpg is much slower with arrays.
             # The JSON values contain no newlines.
@@ -498,9 +518,9 @@ class PostgresDialect(Dialect):
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
-        rows = orjson.dumps([settled_row(settlement, self.cipher) for settlement in settlements]).decode()
+        values = _encode_rows([settled_row(settlement, self.cipher) for settlement in settlements], "result")
         statement = self._settle_unlocked if skip_locked else self._settle
-        settled: Any = connection.execute(statement, {"rows": rows} | self._time_parameters())
+        settled: Any = connection.execute(statement, values | self._time_parameters())
         states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
