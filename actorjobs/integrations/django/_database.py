@@ -80,7 +80,7 @@ def _guard_commit(alias: str, is_aborted: Callable[[Any], bool]) -> None:
     """Make this thread's next commit fail if its transaction is still aborted by then.
 
     PostgreSQL would roll back instead and report no error, so Django would run the
-    `on_commit` callbacks. `set_rollback` is no remedy, because it makes `atomic` roll back
+    `on_commit` callbacks. `set_rollback` would not help, because `atomic` then rolls back
     silently. Django has no hook before a commit, so the method is wrapped for one call.
     """
     connection: Any = connections[alias]
