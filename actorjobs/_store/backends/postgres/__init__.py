@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Connection
+from typing import Any
+
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.postgres.errors import ERRORS
@@ -13,6 +14,9 @@ from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
+
+_IN_ERROR = 3
+"""The status of an aborted transaction in libpq (`PQTRANS_INERROR`)."""
 
 
 def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
@@ -27,10 +31,15 @@ def _create_dialect(clock: Clock) -> Dialect:
     return PostgresDialect(clock)
 
 
-def _notify(connection: Connection, topic: str, count: float) -> None:
-    from actorjobs._store.backends.postgres.dialect import NOTIFY, notify_parameters
+def _is_aborted(driver_connection: Any) -> bool:
+    return bool(driver_connection.info.transaction_status == _IN_ERROR)
 
-    connection.execute(NOTIFY, notify_parameters({topic: count}))
+
+def _notify(driver_connection: Any, topic: str, count: float) -> None:
+    from actorjobs._store.backends.postgres.dialect import build_single_notify
+
+    with driver_connection.cursor() as cursor:
+        cursor.execute(*build_single_notify(topic, count))
 
 
 BACKEND = Backend(
@@ -44,6 +53,7 @@ BACKEND = Backend(
     parse_url=parse_url,
     external_drivers={"psycopg": "psycopg", "psycopg2": "psycopg2"},
     external_options={"use_native_hstore": False},
+    is_aborted=_is_aborted,
     external_notify=_notify,
     busy_connections=busy_connections,
     read_server_info=read_server_info,

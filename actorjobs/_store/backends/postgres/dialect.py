@@ -13,7 +13,8 @@ import random
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from functools import cache
+from typing import Any, NamedTuple
 
 import orjson
 from sqlalchemy import (
@@ -34,7 +35,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid
 from actorjobs._store.schema.tables import (
@@ -53,7 +54,15 @@ from actorjobs._store.schema.tables import (
     steps,
 )
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.new_rows import COLUMNS, PER_RUN_COLUMNS, TIMESTAMP_COLUMNS, NewRun
+from actorjobs._store.sql.new_rows import (
+    COLUMNS,
+    PER_RUN_COLUMNS,
+    TIMESTAMP_COLUMNS,
+    NewRun,
+    bind_types,
+    build_single_insert,
+    present_values,
+)
 from actorjobs._store.sql.rows import (
     CLAIMED_SQL,
     STEP_COLUMNS,
@@ -78,15 +87,18 @@ _ID_TEXT = PostgresSchema.id_text.format("id")
 
 CHANNEL = "actorjobs"
 FEW_RUNS = 20
+_RECIPIENTS = f"""(
+SELECT array_to_string((array_agg(id))[1:{{named}}], ' ') FROM (
+  SELECT id FROM actorjobs_workers w
+  WHERE {{named}} > 0 AND namespace = {{namespace}} AND {RESPONSIVE_SQL}
+    AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds' AND strpos(queues, {{padded_queue}}) > 0
+  ORDER BY random() LIMIT {{named}} + 1) chosen
+HAVING count(*) > {{named}})"""
+_TOPIC_RECIPIENTS = _RECIPIENTS.format(
+    named="named", namespace="split_part(topic.key, '/', 1)", padded_queue="' ' || split_part(topic.key, '/', 2) || ' '"
+)
 NOTIFY = text(f"""
-SELECT pg_notify('{CHANNEL}', topic.key || coalesce((
-  SELECT ' ' || array_to_string((array_agg(id))[1:named], ' ') FROM (
-    SELECT id FROM actorjobs_workers w
-    WHERE named > 0 AND namespace = split_part(topic.key, '/', 1) AND {RESPONSIVE_SQL}
-      AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds'
-      AND strpos(queues, ' ' || split_part(topic.key, '/', 2) || ' ') > 0
-    ORDER BY random() LIMIT named + 1) chosen
-  HAVING count(*) > named), ''))
+SELECT pg_notify('{CHANNEL}', concat_ws(' ', topic.key, {_TOPIC_RECIPIENTS}))
 FROM json_each_text(CAST(:topics AS json)) topic, CAST(topic.value AS int) named
 """)
 """The statement that notifies listening workers of topics such as `namespace/queue`.
@@ -99,8 +111,24 @@ serializes the commits of transactions that contain a notification.
 
 def notify_parameters(counts: Mapping[str, float]) -> dict[str, str]:
     """Build the parameters of `NOTIFY` from the number of due runs per topic."""
-    recipients = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
+    recipients = {topic: _count_recipients(count) for topic, count in counts.items()}
     return {"topics": orjson.dumps(recipients).decode()}
+
+
+def build_single_notify(topic: str, count: float) -> tuple[str, tuple[str, ...]]:
+    """Build `NOTIFY` for one topic, and its parameters, in psycopg's format.
+
+    This form is cheaper to plan, which matters because Django prepares no statements.
+    """
+    namespace, _, queue = topic.partition("/")
+    recipients = _RECIPIENTS.format(named=_count_recipients(count), namespace="%s", padded_queue="%s")
+    sql = f"SELECT pg_notify('{CHANNEL}', concat_ws(' ', CAST(%s AS text), {recipients}))"
+    return sql, (topic, namespace, f" {queue} ")
+
+
+def _count_recipients(due_runs: float) -> int:
+    """Return the number of workers to address, or 0 to address all of them."""
+    return int(due_runs) + 1 if due_runs <= FEW_RUNS else 0
 
 
 def direct_connection_query(driver_connection: Any, values: str) -> str:
@@ -136,6 +164,24 @@ def _from_text(source: str, column: str, table: Table = runs) -> str:
             return f"{source}.{column}"
 
 
+LARGE_VALUE_LENGTH = 1024
+"""The length from which a payload or result is sent outside the JSON array of rows.
+
+Inside the array, its JSON text would be escaped again and then parsed twice by the server.
+"""
+_INLINE_OR_LARGE = "coalesce({row}.{column}, (CAST(:large AS text[]))[{row}.large_index])"
+
+
+def _encode_rows(rows: Sequence[dict[str, Any]], column: str) -> dict[str, Any]:
+    """Build the parameters `rows` and `large`, moving the column's large values out of the rows."""
+    large: list[str] = []
+    for row in rows:
+        if len(row[column] or "") >= LARGE_VALUE_LENGTH:
+            large.append(row.pop(column))
+            row["large_index"] = len(large)
+    return {"rows": orjson.dumps(rows).decode(), "large": large}
+
+
 # Compute all values in `d`. Runs that differ only in `PER_RUN_COLUMNS` share a single
 # row there, so their values are computed once.
 _ADD = f"""
@@ -146,7 +192,7 @@ WITH d AS MATERIALIZED (
     d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
   FROM json_to_recordset(CAST(:rows AS json)) AS d
     ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8,
-    key_expires_in float8, period float8),
+    key_expires_in float8, period float8, large_index int),
     (SELECT {{now}} AS now) t)
 INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))}, namespace)
 SELECT %s, CASE WHEN d.due > d.now THEN 'scheduled' ELSE 'queued' END, d.now, d.due, d.expires_at, d.key_expires_at, :ns
@@ -154,7 +200,7 @@ FROM d %s
 """
 _SELECT_EXPRESSIONS = {column: _from_text("d", column) for column in COLUMNS} | {"unique_digest": "d.digest"}
 _ADD_EACH = _ADD % (
-    ", ".join(_SELECT_EXPRESSIONS.values()),
+    ", ".join((_SELECT_EXPRESSIONS | {"payload": _INLINE_OR_LARGE.format(row="d", column="payload")}).values()),
     f"ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING {_ID_TEXT}",
 )
 _ADD_UNIFORM = _ADD % (
@@ -162,6 +208,42 @@ _ADD_UNIFORM = _ADD % (
     f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in PER_RUN_COLUMNS)})"
     f" AS own ({', '.join(PER_RUN_COLUMNS)})",
 )
+
+
+class _RunsTable(NamedTuple):
+    """The runs table that a session's search path leads to."""
+
+    oid: int | None
+    qualified_name: str
+
+
+# The aggregate consumes the insert before the outer select list restores the setting.
+_WITH_LOCK_TIMEOUT = """
+WITH previous AS MATERIALIZED (
+  SELECT current_setting('lock_timeout') AS setting, set_config('lock_timeout', :lock_timeout, true)),
+inserted AS ({insert} FROM previous {conditions})
+SELECT count(*), set_config('lock_timeout', (SELECT setting FROM previous), true) FROM inserted
+"""
+
+
+@cache
+def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None) -> TextClause:
+    """Build the statement of `try_insert_one`, whose first column counts the new rows."""
+    insert = build_single_insert(
+        names,
+        # With an unqualified name, a search path without the table would abort the
+        # caller's transaction.
+        runs.name if table is None else table.qualified_name,
+        now="statement_timestamp()",
+        seconds="CAST({} AS float8) * interval '1 second'",
+        timestamp="CAST({} AS timestamptz)",
+    )
+    conditions = "ON CONFLICT DO NOTHING RETURNING 1"
+    if table is not None:
+        conditions = f"WHERE to_regclass('actorjobs_runs') = CAST({table.oid} AS oid) {conditions}"
+    template = _WITH_LOCK_TIMEOUT if "lock_timeout" in names else "{insert} {conditions}"
+    return bind_types(template.format(insert=insert, conditions=conditions), names)
+
 
 _IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
 
@@ -241,7 +323,8 @@ WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
-    actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
+    actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
+    large_index int)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
@@ -251,7 +334,8 @@ locked AS MATERIALIZED (
     ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running'),
 settled AS (
   UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
-    failures = l.failures, lost_attempts = l.lost_attempts, result = l.result, error_group = l.error_group,
+    result = {_INLINE_OR_LARGE.format(row="l", column="result")},
+    failures = l.failures, lost_attempts = l.lost_attempts, error_group = l.error_group,
     reason = CASE WHEN l.is_canceled OR {KEEPS_REASON_SQL.format(state="l.state")} THEN u.reason ELSE l.reason END,
     actor = CASE WHEN {_IS_FIRST_SUCCESS} THEN l.actor END,
     span_id = CASE WHEN {_IS_FIRST_SUCCESS} THEN {_from_text("l", "span_id", attempts)} END,
@@ -318,7 +402,9 @@ _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 # Prefer index scans, as on the store's own connections.
 _ENTER_USER_TRANSACTION = text("""
 SELECT current_setting('lock_timeout') AS lock_timeout, current_setting('enable_seqscan') AS enable_seqscan,
-  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid, set_config('enable_seqscan', 'off', true)
+  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid,
+  (pg_identify_object(CAST('pg_class' AS regclass), to_regclass('actorjobs_runs'), 0)).identity AS runs_name,
+  set_config('enable_seqscan', 'off', true)
 """)
 _RESTORE_SETTINGS = text("""
 SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqscan', :enable_seqscan, true)
@@ -389,7 +475,7 @@ class PostgresDialect(Dialect):
             # Most values are null, and omitting them halves what the server has to
             # parse.
             rows.append({name: value for name, value in (row | timing).items() if value is not None})
-        values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time_parameters()
+        values = _encode_rows(rows, "payload") | {"ns": namespace} | self._time_parameters()
         if uniform:
             # Send newline-separated text, because asyncpg is much slower with arrays.
             # The JSON values contain no newlines.
@@ -408,6 +494,17 @@ class PostgresDialect(Dialect):
             # If a group repeats an ID, only the first envelope counts as inserted.
             added.discard(row["id"])
         return inserted
+
+    def can_insert_one(self, envelope: Envelope) -> bool:
+        return True
+
+    def try_insert_one(
+        self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
+    ) -> bool:
+        values = present_values(namespace, new) | self._time_parameters()
+        if lock_timeout is not None:
+            values["lock_timeout"] = f"{1000 * lock_timeout:.0f}ms"
+        return any(row[0] for row in list(connection.execute(_build_insert_one(tuple(values), schema), values)))
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = {"ns": namespace, "queue": request.queue} | self._time_parameters()
@@ -449,9 +546,9 @@ class PostgresDialect(Dialect):
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
-        rows = orjson.dumps([settled_row(settlement, self.cipher) for settlement in settlements]).decode()
+        values = _encode_rows([settled_row(settlement, self.cipher) for settlement in settlements], "result")
         statement = self._settle_unlocked if skip_locked else self._settle
-        settled: Any = connection.execute(statement, {"rows": rows} | self._time_parameters())
+        settled: Any = connection.execute(statement, values | self._time_parameters())
         states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
@@ -497,7 +594,7 @@ class PostgresDialect(Dialect):
     def in_user_transaction(self, connection: Connection) -> Generator[object]:
         previous: Any = connection.execute(_ENTER_USER_TRANSACTION).one()
         try:
-            yield previous.runs_oid
+            yield _RunsTable(previous.runs_oid, previous.runs_name)
         except ActorJobsError:
             connection.execute(_RESTORE_SETTINGS, previous._asdict())
             raise

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Connection
+from typing import Any
+
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
@@ -28,8 +29,8 @@ def _create_dialect(clock: Clock) -> Dialect:
     return SqliteDialect(clock)
 
 
-def _notify(connection: Connection, topic: str, count: float) -> None:
-    wake_workers_of(connection, COMMITTED)
+def _notify(driver_connection: Any, topic: str, count: float) -> None:
+    wake_workers_of(driver_connection, COMMITTED)
 
 
 async def _read_file_info(database: Database) -> FileInfo | None:

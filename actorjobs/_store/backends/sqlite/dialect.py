@@ -255,7 +255,7 @@ class SqliteDialect(Dialect):
     @contextmanager
     def in_user_transaction(self, connection: Connection) -> Generator[object]:
         yield None
-        wake_workers_of(connection, PENDING)
+        wake_workers_of(connection.connection, PENDING)
 
     def ensure_transaction(self, connection: Connection) -> None:
         """Force the driver to begin the caller's transaction.

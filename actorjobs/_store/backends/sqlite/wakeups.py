@@ -13,10 +13,8 @@ import os
 import socket
 import time
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any
-
-from sqlalchemy import Connection
 
 COMMITTED = b"c"
 PENDING = b"p"
@@ -52,15 +50,14 @@ def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None 
                             os.unlink(address)
 
 
-def wake_workers_of(connection: Connection, signal: bytes) -> None:
+def wake_workers_of(dbapi_connection: Any, signal: bytes) -> None:
     """Signal the workers of the file that an application's connection has open."""
-    directory = connection.info.get("actorjobs_wakeups")
-    if directory is None:
-        # The URL may be relative to another working directory, or be missing altogether.
-        files: Any = connection.exec_driver_sql("PRAGMA database_list").all()
-        directory = connection.info["actorjobs_wakeups"] = files[0].file and wakeup_directory(files[0].file)
-    if directory:
-        wake_workers(directory, signal)
+    # The URL may be relative to another working directory, or be missing altogether.
+    with closing(dbapi_connection.cursor()) as cursor:
+        cursor.execute("PRAGMA database_list")
+        _, _, file = cursor.fetchall()[0]
+    if file:
+        wake_workers(wakeup_directory(file), signal)
 
 
 @contextmanager
