@@ -6,6 +6,7 @@ In the worker:
     parent.runner: The engine's runner for isolated jobs.
     parent.pool: Starts, reuses, and stops child processes.
     parent.process: The handle for one child process.
+    parent.fork_server: Starts the fork server and requests children from it.
     bootstrap: Builds the setup message for a new child.
     request_handler: Handles a child's requests, such as checkpoints and dispatches.
 
@@ -14,6 +15,9 @@ In the child:
     child.main_thread: Runs `def` handlers.
     child.pipe: The connection to the worker.
     child.resource_limits: Limits memory, CPU time, and open files.
+
+In the fork server:
+    child.fork_server: The entry point.
 
 The remaining modules are used on both sides. This file imports nothing, so that a
 child can start without importing the store.

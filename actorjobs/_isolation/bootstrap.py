@@ -24,22 +24,29 @@ class ChildSetup:
     Attributes:
         jobs: The names of all jobs registered with the runtime.
         handlers: The import paths of the isolated handlers.
+        forked_handlers: The subset of `handlers` that may run in a forked child.
         context: The import path of the application's context factory, if any.
         main: The module name or path of the main script, if the child needs it.
     """
 
     jobs: tuple[str, ...]
     handlers: tuple[str, ...]
+    forked_handlers: tuple[str, ...]
     context: str | None
     main: dict[str, str] | None
 
-    def message(self) -> Message:
+    def message(self, *, for_fork_server: bool = False) -> Message:
+        """Build the message for a spawned child, or for the fork server.
+
+        The server skips the handlers that require spawning, because importing them may
+        make forking unsafe.
+        """
         return {
             "kind": "setup",
             "argv": [codec.clip(argument, MAX_TEXT_LENGTH) for argument in sys.argv],
             "jobs": self.jobs,
             "first_imports": first_imports,
-            "handlers": self.handlers,
+            "handlers": self.forked_handlers if for_fork_server else self.handlers,
             "context": self.context,
             "main": self.main,
             "levels": levels(),
@@ -61,9 +68,15 @@ def build_child_setup(
     return ChildSetup(
         jobs=names,
         handlers=tuple(_get_job_path(definition) for definition in isolated),
+        forked_handlers=tuple(_get_job_path(definition) for definition in isolated if may_fork(definition)),
         context=None if context is None else _get_context_path(context),
         main=locate_main_script() if any(_needs_main(definition, context) for definition in isolated) else None,
     )
+
+
+def may_fork(definition: Definition) -> bool:
+    """Return whether the job is isolated and allows its children to be forked."""
+    return definition.isolation is not None and definition.isolation.start_method == "auto"
 
 
 def find_isolation_error(definition: Definition, context: Callable[..., Any] | None) -> str | None:

@@ -40,6 +40,19 @@ class ForwardingHandler(logging.Handler):
         return fields
 
 
+def forward_logs(send: Callable[[Mapping[str, Any]], bool]) -> None:
+    """Replace all logging handlers with one that sends records to the worker.
+
+    The worker has the application's handlers too, so keeping them here would emit each
+    record twice.
+    """
+    for target in logging.root.manager.loggerDict.values():
+        if isinstance(target, logging.Logger):
+            target.handlers.clear()
+            target.propagate = True
+    logging.root.handlers[:] = [ForwardingHandler(send)]
+
+
 def _to_json_value(value: object) -> object:
     if value is None or isinstance(value, bool | float):
         return value

@@ -30,6 +30,11 @@ import actorjobs as aj
 ONCE = aj.Retry(attempts=1)
 TWICE = aj.Retry(attempts=2, backoff=aj.Fixed(0.01))
 
+if os.environ.get("TEST_FORK_HAZARD"):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+if os.environ.get("TEST_HANG_ON_IMPORT"):
+    threading.Event().wait()
+
 
 class Work(BaseModel):
     action: str = ""

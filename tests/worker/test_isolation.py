@@ -42,8 +42,25 @@ def ignore_unrelated_children() -> None:
     unrelated_children.update(children_of(os.getpid()))
 
 
+@pytest.fixture(params=["fork", "spawn"])
+def either_start_method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "spawn":
+        monkeypatch.setenv("TEST_FORK_HAZARD", "1")
+
+
 def children() -> set[int]:
-    return {pid for pid in children_of(os.getpid()) if is_alive(pid)} - unrelated_children
+    """Return the live child processes, whether forked or spawned."""
+    direct = set(children_of(os.getpid())) - unrelated_children
+    return {
+        pid for child in direct for pid in (children_of(child) if is_fork_server(child) else [child]) if is_alive(pid)
+    }
+
+
+def is_fork_server(pid: int) -> bool:
+    try:
+        return b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 async def wait_for_outcomes(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
@@ -254,6 +271,7 @@ async def test_log_records_are_forwarded_to_the_worker(
 # Termination
 
 
+@pytest.mark.usefixtures("either_start_method")
 async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.spin, jobs.sleep, jobs.pid, queues={"default": 1}):
         for number, job in enumerate((jobs.spin, jobs.sleep)):
@@ -273,6 +291,7 @@ async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime
         await until(lambda: not children())
 
 
+@pytest.mark.usefixtures("either_start_method")
 async def test_shutdown_kills_the_child_and_releases_its_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     runtime = make_runtime(jobs.spawn_child, grace=0)
     async with runtime:
@@ -339,6 +358,7 @@ CRASHES = [
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, jobs.die_twice, jobs.in_worker, queues={"default": 4}) as runtime:
         neighbor = await jobs.in_worker.dispatch()
@@ -358,6 +378,7 @@ async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime)
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, queues={"default": 4}):
         closing = [Work(action="close", argument=last) for last in ("6", "90", "100")]
@@ -400,6 +421,7 @@ async def test_idle_children_exit_the_app_context_and_stop(
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_resource_limits_are_enforced(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.allocate, jobs.tight, jobs.burn_cpu, queues={"default": 4}):
         # The minimum memory limit is enough to start.
@@ -441,7 +463,7 @@ async def test_child_over_its_memory_limit_does_not_start(make_runtime: MakeRunt
 
 
 @pytest.mark.long
-async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
+async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any, start_file: Path) -> None:
     async with make_runtime(jobs.pid, context=worker_only_context):
         run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
     assert outcomes == [aj.Outcome.FAILED]
@@ -449,7 +471,8 @@ async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monk
     assert "in worker_only_context" in run.errors[-1].stack
 
     monkeypatch.setattr(process, "START_SECONDS", 0.01)
-    async with make_runtime(jobs.pid):
+    async with make_runtime(jobs.pid, context=jobs.slow_services):
+        os.unlink(start_file)
         run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
     assert run.errors[-1].message == "The child process did not start within 0.01 s."
     assert not children()
@@ -594,6 +617,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("either_start_method")
 async def test_children_die_with_their_worker(tmp_path: Path) -> None:
     # The first handler never releases the GIL, and the second starts a subprocess.
     markers = [tmp_path / "spin", tmp_path / "family"]

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import atexit
-import logging
 import os
 import select
 import signal
 import subprocess
 import sys
-import threading
-import weakref
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 from anyio import CapacityLimiter
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, run_on_uvloop
+from actorjobs._isolation.forking import clear_exit_handlers, reseed_numpy
 from actorjobs._runtime.broker import get_destination
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
@@ -26,7 +22,6 @@ from actorjobs.config import Settings
 
 _STDIN: Final = 0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
-_UNSAFE_FD_PREFIXES: Final = ("socket:", "anon_inode:[eventpoll]")
 
 
 def import_drivers(settings: Settings) -> None:
@@ -38,48 +33,6 @@ def import_drivers(settings: Settings) -> None:
         await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
 
     run_on_uvloop(load())
-
-
-def find_fork_hazard() -> str | None:
-    """Return the reason why forking this process is unsafe, or `None` if it is safe.
-
-    Threads do not survive a fork, so their locks would never be released. Connections
-    and event loops would be shared by all processes.
-    """
-    if sys.platform != "linux":
-        return "forking is unsafe on this platform"
-    threads = len(os.listdir("/proc/self/task")) - 1
-    if threads:
-        names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
-        return f"importing the application starts threads ({', '.join(names) or f'{threads} native'})"
-    if any(
-        _read_link(file).startswith(_UNSAFE_FD_PREFIXES)
-        for file in Path("/proc/self/fd").iterdir()
-        if int(file.name) > 2
-    ):
-        return "importing the application opens a connection or an event loop"
-    return None
-
-
-def _read_link(file: Path) -> str:
-    try:
-        return str(file.readlink())
-    except OSError:  # The descriptor used to list the directory is already closed.
-        return ""
-
-
-def _clear_exit_handlers() -> None:
-    """Drop the application's exit handlers so that only the parent runs them.
-
-    Otherwise, the first worker to exit could delete a temporary directory that the
-    others still use.
-    """
-    atexit._clear()  # pyright: ignore[reportPrivateUsage]
-    atexit.register(logging.shutdown)
-    finalize: Any = weakref.finalize
-    for finalizer in list(finalize._registry):
-        finalizer.atexit = False
-    finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
 
 
 class Parent:
@@ -129,10 +82,11 @@ class Parent:
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
         os.dup2(self._parent_pipe[0], _STDIN)
-        for fd in (self._parent_pipe[1], self._wakeup_reader, self._wakeup_writer):
+        for fd in {*self._parent_pipe, self._wakeup_reader, self._wakeup_writer} - {_STDIN}:
             os.close(fd)
         os.environ[CHILD_VARIABLE] = "1"
-        _clear_exit_handlers()
+        clear_exit_handlers()
+        reseed_numpy()
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         os.setsid()
 

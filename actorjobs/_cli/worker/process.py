@@ -11,13 +11,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from io import BufferedRandom, BufferedWriter, TextIOWrapper
 from typing import Any, NoReturn, TypeVar
 
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
+from actorjobs._isolation.bootstrap import may_fork
+from actorjobs._isolation.forking import flush_files
+from actorjobs._isolation.parent.fork_server import prefork
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._store import redact_store_url
 from actorjobs._support.text import plural
@@ -77,13 +79,21 @@ def exit_status(code: int) -> int:
 
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     """Perform runs until a signal arrives, and return the exit status."""
+    notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
+    needs_fork_server = any(may_fork(runtime.definition(name)) for name in runtime.job_names)
+    # Fork before telemetry and the runtime start threads and open connections.
+    with prefork() if needs_fork_server else nullcontext():
+        return _run_worker(runtime, options, notifier)
+
+
+def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotifier) -> int:
     # This must precede opening the runtime, which records metrics only if there is a reader.
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
     if server is not None and is_disabled():
         logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
-        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry).run())
+        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run())
     finally:
         if server is not None:
             server.stop()
@@ -110,10 +120,7 @@ def flush_open_files() -> None:
     by `gc.freeze()` and globals of a module that a function still references.
     """
     gc.unfreeze()
-    for obj in gc.get_objects():
-        if type(obj) in (TextIOWrapper, BufferedWriter, BufferedRandom):
-            with suppress(OSError, ValueError):  # The file is closed or not writable.
-                obj.flush()
+    flush_files()
 
 
 def _join_threads() -> bool:
@@ -156,14 +163,16 @@ def run_on_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class _WorkerProcess:
-    def __init__(self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry) -> None:
+    def __init__(
+        self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry, notifier: SystemdNotifier
+    ) -> None:
         self._runtime = runtime
         self._options = options
         self._telemetry = telemetry
         self._signals = 0
         self._is_started = False
         self._is_draining = False
-        self._notifier = SystemdNotifier()
+        self._notifier = notifier
 
     async def run(self) -> int:
         self._stop = asyncio.Event()

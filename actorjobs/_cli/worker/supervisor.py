@@ -13,10 +13,11 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from actorjobs._cli.worker.forking import Parent, find_fork_hazard, import_drivers
+from actorjobs._cli.worker.forking import Parent, import_drivers
 from actorjobs._cli.worker.process import exit_status, flush_open_files, freeze_gc
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._isolation.child.resource_limits import resident_memory
+from actorjobs._isolation.forking import find_fork_hazard
 from actorjobs.config import Settings
 from actorjobs.errors import InvalidOption
 

@@ -1,11 +1,11 @@
 """The entry point of a child process.
 
-The child imports the application and then performs one attempt at a time. The worker
-starts the child and holds the other end of the pipe.
+The child imports the application, unless it was forked from a server that already has.
+It then performs one attempt at a time. The worker holds the other end of the pipe.
 
 A child never outlives its worker. When the pipe closes, a thread kills the child and
-all of its subprocesses. If that thread is blocked, the Linux kernel kills the child a
-second later.
+all of its subprocesses. If that thread is blocked, the Linux kernel kills a spawned
+child a second later. A forked child is killed immediately through its lifeline.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, R
 from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
 from actorjobs._isolation.import_names import import_object, load_main
 from actorjobs._isolation.journal import PipeJournal
-from actorjobs._isolation.logs import ForwardingHandler, set_levels
+from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
 from actorjobs._jobs import Definition, DurableContext, JobContext, get_definition
@@ -60,28 +60,30 @@ OOM_SCORE_ADJUSTMENT: Final = 300
 
 
 def main(fd: int, parent: int) -> None:
-    """Serve the worker with process ID `parent` over the socket `fd` until shutdown."""
+    """Run a child that the worker with process ID `parent` has spawned."""
     _exit_with_parent(parent)
+    run(fd)
+
+
+def run(fd: int) -> None:
+    """Serve the worker over the socket `fd` until shutdown."""
     _raise_oom_score()
     child_guard.enter_child()
-    # A killed process does not flush its buffers.
-    cast("io.TextIOWrapper", sys.stdout).reconfigure(line_buffering=True)
     pipe = Pipe(fd)
-    setup = pipe.receive()
-    _forward_logs(pipe, setup["levels"])
+    setup = receive_setup(pipe)
     pipe.listen()
-    sys.argv[:] = setup["argv"]
     child = None
     try:
-        child = Child(pipe, setup, _import_application(setup))
+        factory = import_application(setup)
+        _forward_logs(pipe)  # The imports may have configured logging.
+        child = Child(pipe, setup, factory)
         if setup["is_async"]:
             asyncio.run(child.serve())
         else:
             child.main_thread.serve(background=lambda: asyncio.run(child.serve()))
     except BaseException as error:
         if child is None or not child.is_ready:
-            info = codec.truncate_error(error)
-            pipe.send({"kind": "start_failed", "name": info.name, "message": info.message, "stack": info.stack})
+            report_start_failure(pipe, error)
         else:
             logger.exception("Child process failed")
         sys.exit(1)
@@ -242,12 +244,27 @@ def _raise_oom_score() -> None:
         file.write(str(score))
 
 
-def _forward_logs(pipe: Pipe, levels: dict[str, int]) -> None:
-    logging.root.handlers[:] = [ForwardingHandler(lambda record: pipe.send({"kind": "log", "record": record}))]
-    set_levels(levels)
+def receive_setup(pipe: Pipe) -> Message:
+    """Receive the setup message, and configure the output and arguments to match it."""
+    # A killed process does not flush its buffers.
+    cast("io.TextIOWrapper", sys.__stdout__).reconfigure(line_buffering=True)
+    setup = pipe.receive()
+    _forward_logs(pipe)
+    set_levels(setup["levels"])
+    sys.argv[:] = setup["argv"]
+    return setup
 
 
-def _import_application(setup: Message) -> Any:
+def _forward_logs(pipe: Pipe) -> None:
+    forward_logs(lambda record: pipe.send({"kind": "log", "record": record}))
+
+
+def report_start_failure(pipe: Pipe, error: BaseException) -> None:
+    info = codec.truncate_error(error)
+    pipe.send({"kind": "start_failed", "name": info.name, "message": info.message, "stack": info.stack})
+
+
+def import_application(setup: Message) -> Any:
     """Import the application and return its context factory.
 
     Importing up front makes an import error fail the child's startup instead of a run.

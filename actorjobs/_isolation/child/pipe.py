@@ -39,6 +39,7 @@ class Pipe:
     def __init__(self, fd: int) -> None:
         self._socket: socket.socket | None = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
+        self._socket.setblocking(True)  # The application may have called `socket.setdefaulttimeout`.
         self._pipe_descriptors = {fd: _identify_file(fd)}
         self._descriptors = self._pipe_descriptors
         self._send_lock = threading.Lock()
@@ -81,6 +82,17 @@ class Pipe:
     def receive(self) -> Message:
         return unpack(self._read_exactly(read_size(self._read_exactly(HEADER.size))))
 
+    def receive_descriptors(self, count: int) -> list[int] | None:
+        """Receive up to `count` descriptors, or return `None` if the pipe has closed."""
+        assert self._socket is not None
+        data, descriptors, _flags, _address = socket.recv_fds(self._socket, 1, count)
+        for fd in descriptors:
+            os.set_inheritable(fd, False)
+        return descriptors if data else None
+
+    def fileno(self) -> int:
+        return next(iter(self._pipe_descriptors))
+
     def _read_exactly(self, size: int) -> bytes:
         data = bytearray()
         while len(data) < size:
@@ -104,7 +116,7 @@ class Pipe:
 
     def _await_message(self) -> None:
         poll = select.poll()
-        poll.register(next(iter(self._pipe_descriptors)), select.POLLIN)
+        poll.register(self.fileno(), select.POLLIN)
         while True:
             events = poll.poll(POLL_INTERVAL * 1000)
             self._check_descriptors()

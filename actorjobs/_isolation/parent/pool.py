@@ -1,6 +1,7 @@
 """A runtime's pool of child processes.
 
 A child is started on demand, reused, and shut down after a minute of inactivity.
+Children are forked from a fork server where that is safe, and spawned otherwise.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.parent.process import ChildKind, ChildProcess
+from actorjobs._isolation.parent.fork_server import ForkServer
+from actorjobs._isolation.parent.process import SHUTDOWN_TIMEOUT, ChildKind, ChildProcess, Fork
 from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Definition, JobContext, Process
@@ -26,7 +28,6 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
 
 IDLE_SECONDS: Final = 60.0
-SHUTDOWN_TIMEOUT: Final = 2.0
 
 
 class ProcessPool:
@@ -47,6 +48,7 @@ class ProcessPool:
         self._orphans: set[ChildProcess] = set()
         """Children that are still starting although their attempt was canceled."""
         self._idle: dict[ChildProcess, asyncio.TimerHandle] = {}
+        self._fork_server = ForkServer.adopt()
         self._is_closed = False
 
     async def perform(
@@ -117,8 +119,21 @@ class ProcessPool:
             raise
         return child
 
+    async def _get_fork(self) -> Fork | None:
+        """Return the function that forks a child, or `None` if forking is unsafe.
+
+        Only an attempt starts a server, so one that keeps dying cannot cause a hot loop.
+        """
+        if self._is_closed:
+            return None
+        if self._fork_server is None or self._fork_server.needs_replacement:
+            self._fork_server = ForkServer(self._setup.message(for_fork_server=True))
+        server = self._fork_server
+        return server.fork if await server.started() else None
+
     async def _spawn(self, kind: ChildKind) -> ChildProcess:
-        spawning = start_task(ChildProcess.spawn(self._setup.message(), kind), context=Context())
+        fork = await self._get_fork() if kind.limits.start_method == "auto" else None
+        spawning = start_task(ChildProcess.start(self._setup.message(), kind, fork), context=Context())
         self._spawning.add(spawning)
         spawning.add_done_callback(self._on_spawned)
         try:
@@ -171,7 +186,7 @@ class ProcessPool:
             timer.cancel()
 
     async def close(self) -> None:
-        """Stop all children.
+        """Stop all children, and then the fork server.
 
         Idle children get two seconds to exit the application's context.
         """
@@ -184,6 +199,8 @@ class ProcessPool:
                 child.kill()
         while self._children:
             await asyncio.wait({child.exited for child in self._children})
+        if self._fork_server is not None:
+            await self._fork_server.close()
 
     def __repr__(self) -> str:
         return f"<ProcessPool children={len(self._children)} idle={len(self._idle)}>"

@@ -8,10 +8,10 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from actorjobs._isolation import messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
@@ -25,15 +25,14 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import ContextMissing, ProcessDied
 
 START_SECONDS: Final = 60.0
+SHUTDOWN_TIMEOUT: Final = 2.0
 EXIT_TIMEOUT: Final = 0.5
 """Seconds to wait for a child's exit status after it has closed its pipe."""
 DRAIN_TIMEOUT: Final = 0.5
 """Seconds to keep reading after a child exits, if its forks hold the pipe open."""
 
-_BOOTSTRAP_CODE: Final = (
-    "import sys; sys.path[:] = sys.argv[3:]; from actorjobs._isolation.child.main import main; "
-    "main(int(sys.argv[1]), int(sys.argv[2]))"
-)
+_CHILD_MODULE: Final = "actorjobs._isolation.child.main"
+_BOOTSTRAP_CODE: Final = "import sys; sys.path[:] = sys.argv[1:]; from {module} import main; main(*{arguments})"
 _HINTS: Final = {signal.SIGKILL: " (probably out of memory)", signal.SIGXCPU: " (it exceeded its cpu= limit)"}
 
 
@@ -48,6 +47,73 @@ class ChildKind(NamedTuple):
     is_async: bool
 
 
+class ProcessHandle(Protocol):
+    """A process that leads its own process group."""
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit status, or `None` if the process is running or the status is lost."""
+
+    async def wait(self) -> None:
+        """Wait for the process to exit. Call this exactly once."""
+
+    def kill(self) -> None:
+        """Kill the process group."""
+
+
+Fork: TypeAlias = Callable[[int], Awaitable[ProcessHandle | None]]
+"""A function that forks a child for a socket descriptor, or returns `None` if it cannot."""
+
+
+class SpawnedProcess:
+    """A new interpreter that is a direct child of the worker."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self.pid = process.pid
+        self._process = process
+        self._is_reaped = False
+
+    @classmethod
+    async def start(cls, module: str, arguments: tuple[int, ...], *, pass_fds: Sequence[int]) -> SpawnedProcess:
+        """Start an interpreter that calls the module's `main` with the arguments.
+
+        Raises:
+            OSError: The system cannot start another process.
+        """
+        # Spawn from this thread, because a child receives its parent-death signal when
+        # the thread that started it exits.
+        process = await asyncio.create_subprocess_exec(
+            sys.executable,
+            *_get_interpreter_flags(),
+            "-c",
+            _BOOTSTRAP_CODE.format(module=module, arguments=arguments),
+            # Pass this process's `sys.path`, so that the child imports the same library
+            # and its working directory does not shadow any module.
+            *map(str, sys.path),
+            pass_fds=pass_fds,
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        return cls(process)
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.returncode
+
+    async def wait(self) -> None:
+        await self._process.wait()
+        self.kill()  # Its subprocesses may still be running.
+        self._is_reaped = True
+
+    def kill(self) -> None:
+        if not self._is_reaped:  # Once the process is reaped, its ID may be reused.
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+
 class ChildProcess:
     """A child process that performs one run at a time.
 
@@ -56,7 +122,7 @@ class ChildProcess:
 
     def __init__(
         self,
-        process: asyncio.subprocess.Process,
+        process: ProcessHandle,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         kind: ChildKind,
@@ -76,35 +142,31 @@ class ChildProcess:
         self._has_started_run = False
         self._is_killed = False
         self._requested_recycle = False
-        self._is_reaped = False
         # Use an empty context, because the child outlives the run that starts it.
         self.exited = start_task(self._supervise(), name=f"child {self.pid}", context=Context())
 
     @classmethod
-    async def spawn(cls, setup: Message, kind: ChildKind) -> ChildProcess:
-        """Start a child interpreter.
+    async def start(cls, setup: Message, kind: ChildKind, fork: Fork | None) -> ChildProcess:
+        """Fork a child, or spawn it if `fork` is `None` or fails.
 
         Raises:
             OSError: The system cannot start another process.
         """
-        limits = {"memory": kind.limits.memory, "cpu": kind.limits.cpu, "files": kind.limits.files}
-        setup_message = messages.pack({**setup, "limits": limits, "is_async": kind.is_async})
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
+            fd = child_socket.fileno()
             reader, writer = await asyncio.open_unix_connection(sock=parent_socket)
             try:
-                # Spawn from this thread, because a child receives its parent-death
-                # signal when the thread that started it exits.
-                process = await asyncio.create_subprocess_exec(
-                    *_build_command(child_socket.fileno()),
-                    pass_fds=(child_socket.fileno(),),
-                    stdin=subprocess.DEVNULL,
-                    start_new_session=True,
-                )
+                process = None if fork is None else await fork(fd)
+                if process is None:
+                    process = await SpawnedProcess.start(_CHILD_MODULE, (fd, os.getpid()), pass_fds=(fd,))
+                else:
+                    setup = {**setup, "main": None, "handlers": ()}  # The fork server has imported them.
             except BaseException:
                 writer.close()
                 raise
-        writer.write(setup_message)
+        limits = {"memory": kind.limits.memory, "cpu": kind.limits.cpu, "files": kind.limits.files}
+        writer.write(messages.pack({**setup, "limits": limits, "is_async": kind.is_async}))
         return cls(process, reader, writer, kind)
 
     @property
@@ -179,9 +241,7 @@ class ChildProcess:
     def kill(self) -> None:
         """Kill the child and all of its subprocesses."""
         self._is_killed = True
-        if not self._is_reaped:  # Once the child is reaped, its process ID may be reused.
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
+        self._process.kill()
 
     def _send(self, message: Message) -> None:
         if not self.exited.done() and not self._writer.is_closing():
@@ -196,9 +256,8 @@ class ChildProcess:
                 await asyncio.wait({exiting}, timeout=EXIT_TIMEOUT)
                 if not exiting.done():
                     self._fault = "it closed its pipe to the worker"
-            self.kill()  # Its subprocesses may still be running.
+            self.kill()
             await exiting
-            self._is_reaped = True
             await asyncio.wait({reading}, timeout=DRAIN_TIMEOUT)
         finally:
             self.kill()
@@ -224,7 +283,7 @@ class ChildProcess:
                 case "ready":
                     self._resolve_start(None)
                 case "start_failed":
-                    self._resolve_start(_start_error(message))
+                    self._resolve_start(start_error(message))
                 case "started" if message["run"] == self._runs and self._handler is not None:
                     self._has_started_run = True
                     self._handler.on_start()
@@ -268,15 +327,7 @@ class ChildProcess:
         """Describe the exit as a verb phrase, such as "was killed by SIGKILL"."""
         if self._fault is not None:
             return f"was killed because {self._fault}"
-        status = self._process.returncode or 0
-        if status >= 0:
-            hint = " (it probably closed file descriptors that it did not own)" if status == DISCONNECTED else ""
-            return f"exited unexpectedly with status {status}{hint}"
-        try:
-            number = signal.Signals(-status)
-        except ValueError:
-            return f"was killed by signal {-status}"
-        return f"was killed by {number.name}{_HINTS.get(number, '')}"
+        return describe_status(self._process.returncode)
 
     def __repr__(self) -> str:
         if self.exited.done():
@@ -292,18 +343,18 @@ def _attempt_finished_error() -> ContextMissing:
     return ContextMissing("The attempt has finished, so its context can no longer be used.")
 
 
-def _build_command(fd: int) -> list[str]:
-    # Pass this process's `sys.path`, so that the child imports the same library and its
-    # working directory does not shadow any module.
-    return [
-        sys.executable,
-        *_get_interpreter_flags(),
-        "-c",
-        _BOOTSTRAP_CODE,
-        str(fd),
-        str(os.getpid()),
-        *map(str, sys.path),
-    ]
+def describe_status(status: int | None) -> str:
+    """Describe an exit status as a verb phrase, such as "was killed by SIGKILL"."""
+    if status is None:
+        return "exited unexpectedly with an unknown status"
+    if status >= 0:
+        hint = " (it probably closed file descriptors that it did not own)" if status == DISCONNECTED else ""
+        return f"exited unexpectedly with status {status}{hint}"
+    try:
+        number = signal.Signals(-status)
+    except ValueError:
+        return f"was killed by signal {-status}"
+    return f"was killed by {number.name}{_HINTS.get(number, '')}"
 
 
 def _get_interpreter_flags() -> list[str]:
@@ -315,7 +366,7 @@ def _get_interpreter_flags() -> list[str]:
     return [] if get_flags is None else get_flags()
 
 
-def _start_error(message: Message) -> ProcessDied:
+def start_error(message: Message) -> ProcessDied:
     failure = ProcessDied(f"The child process did not start: {message['name']}: {message['message']}")
     failure.add_note(str(message["stack"])[-1000:])
     return failure

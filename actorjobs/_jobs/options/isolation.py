@@ -25,6 +25,10 @@ class Process:
     performs one run at a time and is reused. If it dies, the attempt fails with
     `ProcessDied`. The child imports the handler, so define the job at module level.
 
+    On Linux, children are forked from a fork server that has imported the application,
+    so they share its memory. They are spawned as new interpreters on other platforms,
+    and if importing the application starts threads or opens connections.
+
     Resource limits are enforced with `setrlimit`. A child process is replaced once
     earlier runs have leaked more than half of its `memory` or `files` limit.
 
@@ -34,6 +38,7 @@ class Process:
         files: The maximum number of open files, or `None`.
         recycle_after: The number of runs after which the process is replaced, or
             `None`.
+        start_method: `"auto"` to fork where that is safe, or `"spawn"` to never fork.
 
     Example:
         ```python
@@ -46,6 +51,7 @@ class Process:
     cpu: float | None
     files: int | None
     recycle_after: int | None
+    start_method: Literal["auto", "spawn"]
 
     def __init__(
         self,
@@ -54,6 +60,7 @@ class Process:
         cpu: Duration | None = None,
         files: int | None = None,
         recycle_after: int | None = None,
+        start_method: Literal["auto", "spawn"] = "auto",
     ) -> None:
         """Create the settings. Each limit is disabled by default.
 
@@ -62,10 +69,14 @@ class Process:
             cpu: The CPU time limit per attempt, in seconds or as a `timedelta`.
             files: The maximum number of open files, at least 32.
             recycle_after: The number of runs after which to replace the process.
+            start_method: Pass `"spawn"` if the handler uses a library that does not
+                survive a fork.
 
         Raises:
             InvalidOption: An argument has the wrong type or is out of range.
         """
+        if start_method not in ("auto", "spawn"):
+            raise InvalidOption(f"Expected start_method to be 'auto' or 'spawn', got {describe(start_method)}.")
         hint = "A child process uses about 160 MB before its first run."
         set_fields(
             self,
@@ -73,6 +84,7 @@ class Process:
             cpu=None if cpu is None else seconds(cpu, "cpu", positive=True),
             files=_check_limit(files, "files", low=32),
             recycle_after=_check_limit(recycle_after, "recycle_after", low=1),
+            start_method=start_method,
         )
 
 

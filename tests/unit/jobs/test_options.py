@@ -283,6 +283,11 @@ def test_queues_compare_by_value() -> None:
     assert (Queue(1).concurrency, Queue(10_000).concurrency) == (1, 10_000)
 
 
+def test_process_start_method_cannot_force_a_fork() -> None:
+    with pytest.raises(InvalidOption, match="Expected start_method to be 'auto' or 'spawn'"):
+        Process(start_method="fork")  # type: ignore[arg-type]
+
+
 def test_process_memory_limit_has_a_minimum() -> None:
     assert Process(memory=256 * 1024 * 1024).memory == 256 * 1024 * 1024
     with pytest.raises(InvalidOption, match=r"from 268,435,456 to .*\. A child process uses about 160 MB"):

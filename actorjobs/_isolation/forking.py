@@ -1,0 +1,172 @@
+"""Decide whether a process is safe to fork, and separate a fork from its parent."""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import fcntl
+import gc
+import logging
+import os
+import signal
+import stat
+import sys
+import threading
+import time
+import warnings
+import weakref
+from collections.abc import Collection
+from contextlib import suppress
+from io import BufferedRandom, BufferedWriter, TextIOWrapper
+from typing import IO, Any, Final
+
+from actorjobs._support.greenlets import is_gevent_patched
+
+UNSUPPORTED_PLATFORM: Final = "forking is unsafe on this platform"
+THREAD_EXIT_TIMEOUT: Final = 1.0
+"""Seconds to wait for a thread that has been joined to disappear from `/proc`."""
+
+_CONNECTION_PREFIXES: Final = ("socket:", "anon_inode:[eventpoll]")
+_GPU_PREFIXES: Final = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/dxg")
+_SQLITE_HEADER: Final = b"SQLite format 3\0"
+
+_open_files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
+"""The files that `flush_files` has found. The collector cannot list them once frozen."""
+
+
+def find_fork_hazard(*, ignore: Collection[int] = ()) -> str | None:
+    """Return the reason why forking this process is unsafe, or `None` if it is safe.
+
+    Threads do not survive a fork, so their locks would never be released. Connections
+    and event loops would be shared by all processes. A GPU driver such as CUDA is
+    unusable in a fork of the process that initialized it.
+
+    Args:
+        ignore: File descriptors that the caller closes after forking.
+    """
+    if sys.platform != "linux" or not os.path.isdir("/proc/self/task"):
+        return UNSUPPORTED_PLATFORM
+    if is_gevent_patched():
+        return "gevent has patched the standard library"
+    names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    if names:
+        return f"importing the application starts threads ({', '.join(names)})"
+    targets = _list_descriptors()
+    for fd in targets:
+        if fd not in ignore and (resource := _describe_unsafe_descriptor(fd, targets)):
+            return f"importing the application opens {resource}"
+    if threads := _count_unsafe_threads():
+        return f"importing the application starts threads ({threads} native)"
+    return None
+
+
+def _list_descriptors() -> dict[int, str]:
+    """Return the target of each file descriptor other than the standard streams."""
+    targets: dict[int, str] = {}
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):  # The descriptor used to list the directory is already closed.
+            if int(name) > 2:
+                targets[int(name)] = os.readlink(f"/proc/self/fd/{name}")
+    return targets
+
+
+def _describe_unsafe_descriptor(fd: int, targets: dict[int, str]) -> str | None:
+    target = targets[fd]
+    if target.startswith(_CONNECTION_PREFIXES):
+        return "a connection or an event loop"
+    if target.startswith(_GPU_PREFIXES):
+        return f"a GPU ({target})"
+    # An inheritable pipe came from the parent process. One with both ends here is internal, such as libuv's.
+    if target.startswith("pipe:") and not os.get_inheritable(fd) and list(targets.values()).count(target) == 1:
+        return "a pipe to another process"
+    with suppress(OSError):
+        if _is_readable_file(fd) and os.pread(fd, len(_SQLITE_HEADER), 0) == _SQLITE_HEADER:
+            return f"a SQLite connection ({target})"
+    return None
+
+
+def _is_readable_file(fd: int) -> bool:
+    return stat.S_ISREG(os.fstat(fd).st_mode) and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+
+
+def _count_unsafe_threads() -> int:
+    """Count the native threads that keep running when this process forks.
+
+    A fork-safe thread pool stops its threads in a `pthread_atfork` handler and restarts
+    them on demand. OpenBLAS, which NumPy loads, is an example. A trial fork tells such
+    a pool from an unsafe one, such as GNU OpenMP's.
+    """
+    if not _count_threads():
+        return 0
+    with suppress(OSError), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        pid = os.fork()
+        if pid == 0:
+            os._exit(0)
+        os.kill(pid, signal.SIGKILL)  # It may be deadlocked in a fork handler.
+        os.waitpid(pid, 0)
+    deadline = time.monotonic() + THREAD_EXIT_TIMEOUT
+    while _count_threads() and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return _count_threads()
+
+
+def _count_threads() -> int:
+    return len(os.listdir("/proc/self/task")) - 1
+
+
+def prepare_to_fork() -> None:
+    """Flush all buffers, and exclude existing objects from garbage collection.
+
+    Otherwise, each fork would write its own copy of the buffers, and its first full
+    collection would copy every page that it shares with its parent.
+    """
+    flush_files()
+    gc.collect()
+    gc.freeze()
+
+
+def flush_files() -> None:
+    """Flush the open files of Python and of the C library, without unfreezing objects."""
+    _open_files.update(obj for obj in gc.get_objects() if type(obj) in (TextIOWrapper, BufferedWriter, BufferedRandom))
+    for file in (*_open_files, sys.stdout, sys.stderr):
+        with suppress(Exception):  # The file is closed or not writable, or the application has replaced it.
+            file.flush()
+    ctypes.CDLL(None).fflush(None)
+
+
+def clear_exit_handlers() -> None:
+    """Drop the application's exit handlers so that only the parent runs them.
+
+    Otherwise, the first fork to exit could delete a temporary directory that the others
+    still use.
+    """
+    atexit._clear()  # pyright: ignore[reportPrivateUsage]
+    atexit.register(logging.shutdown)
+    finalize: Any = weakref.finalize
+    for finalizer in list(finalize._registry):
+        finalizer.atexit = False
+    finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
+
+
+def reseed_numpy() -> None:
+    """Reseed NumPy's global generator. Unlike `random`, it has no fork handler."""
+    module = sys.modules.get("numpy.random")
+    if module is not None:
+        module.seed()
+
+
+def reopen_files() -> None:
+    """Give this process its own offset in each file that it inherited for reading.
+
+    With a shared offset, concurrent readers would silently get each other's data.
+    Write-only files stay shared, so that writers do not overwrite each other.
+    """
+    for fd in _list_descriptors():
+        with suppress(OSError):  # The file is not seekable, or its permissions have changed.
+            if _is_readable_file(fd):
+                offset = os.lseek(fd, 0, os.SEEK_CUR)
+                flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND | os.O_SYNC)
+                copy = os.open(f"/proc/self/fd/{fd}", flags)
+                os.lseek(copy, offset, os.SEEK_SET)
+                os.dup2(copy, fd, inheritable=os.get_inheritable(fd))
+                os.close(copy)
