@@ -57,7 +57,7 @@ def describe() -> dict[str, Any]:
     descriptors: list[str] = []
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
-            descriptors += [os.readlink(f"/proc/self/fd/{fd}")] if fd not in "12" else []
+            descriptors += [os.readlink(f"/proc/self/fd/{fd}")] if fd not in ("1", "2") else []
     numpy = sys.modules.get("numpy")
     return {
         "pid": os.getpid(),

@@ -318,11 +318,14 @@ def start_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 async def test_timeout_starts_when_the_handler_starts(make_runtime: MakeRuntime, start_file: Path) -> None:
     async with make_runtime(jobs.deadline, context=jobs.slow_services):
         os.unlink(start_file)
+        dispatched_at = datetime.now(UTC)
         handle = await jobs.deadline.options(timeout=600).dispatch()
         await until(children)
-        before = datetime.now(UTC)
+        # Delay the start by longer than the claim took, so that a deadline based on the claim is too early.
+        delay = datetime.now(UTC) - dispatched_at
+        await asyncio.sleep(delay.total_seconds())
         jobs.write_marker(start_file)
-        assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
+        assert await handle.result(timeout=60) >= dispatched_at + delay + timedelta(seconds=600)
 
 
 @pytest.mark.long
