@@ -1,7 +1,8 @@
 """The components of an open runtime.
 
 A runtime creates a new session each time it opens, which is what allows it to be
-reopened.
+reopened. The worker's modules are imported when it starts, because a process that only
+dispatches does not need them.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from anyio import CancelScope
 
@@ -34,8 +35,6 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import build_child_setup
-from actorjobs._isolation.parent.pool import ProcessPool
-from actorjobs._isolation.parent.runner import ChildProcessRunner
 from actorjobs._jobs import Queue, Schedule
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -51,21 +50,22 @@ from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._tasks import portal_loop
-from actorjobs._worker.context import ContextBuilder
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
-from actorjobs._worker.idle import IdleCheck
 from actorjobs._worker.journal import JournalWriter
 from actorjobs._worker.maintenance.statistics import AttemptCounts
 from actorjobs._worker.metrics import RuntimeMetrics
 from actorjobs._worker.observers import Observers
 from actorjobs._worker.results import Results
 from actorjobs._worker.scheduler import Scheduler
-from actorjobs._worker.worker import Worker
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
 from actorjobs.telemetry._tracing.tracer import open_tracing
+
+if TYPE_CHECKING:
+    from actorjobs._isolation.parent.runner import ChildProcessRunner
+    from actorjobs._worker.idle import IdleCheck
+    from actorjobs._worker.worker import Worker
 
 logger = logging.getLogger("actorjobs.runtime")
 
@@ -305,6 +305,9 @@ class RuntimeSession:
 
         Jobs and schedules listed in `startup_errors` are skipped.
         """
+        from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
+        from actorjobs._worker.idle import IdleCheck
+
         for name, reason in startup_errors.items():
             logger.error("Skipping %s: %s", name, reason)
         services = self.services
@@ -353,11 +356,16 @@ class RuntimeSession:
         setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names)
         if setup is None:
             return None
+        from actorjobs._isolation.parent.pool import ProcessPool
+        from actorjobs._isolation.parent.runner import ChildProcessRunner
+
         pool = ProcessPool(self.services, setup=setup, dispatcher=self._dispatcher)
         self._closing.push_async_callback(pool.close)
         return ChildProcessRunner(self.services, pool)
 
     def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
+        from actorjobs._worker.context import ContextBuilder
+
         settle = self._writer.settlements.put
         new_context = ContextBuilder(
             self.services,

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import TYPE_CHECKING
 
 from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._brokers.notifier import Notifier
@@ -20,11 +21,13 @@ from actorjobs._store import Store
 from actorjobs._store.records import Backlog
 from actorjobs._tasks import Background, Periodic
 from actorjobs._worker.maintenance.task import MaintenanceTask
-from actorjobs._worker.worker import Worker
 from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters, Reading, Values
 from actorjobs.telemetry._metrics.runs import RunMetrics
+
+if TYPE_CHECKING:
+    from actorjobs._worker.worker import Worker
 
 POLL_INTERVAL = 1.0
 

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from types import FrameType
 from typing import Final
 
@@ -26,6 +27,7 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 
 def import_drivers(settings: Settings) -> None:
     """Import the drivers that these settings require, without connecting."""
+    import_module("actorjobs._worker.factory")  # A runtime imports this lazily, but every worker needs it.
 
     async def load() -> None:
         CapacityLimiter(1)

@@ -6,6 +6,7 @@ This module does no I/O. All times are in microseconds since the epoch.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, cast
 
 import orjson
@@ -41,7 +42,9 @@ class _State(TypedDict, total=False):
     since: int
 
 
-_STATE = TypeAdapter(_State)
+@cache
+def _state_adapter() -> TypeAdapter[_State]:
+    return TypeAdapter(_State)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -74,7 +77,7 @@ class Limiter:
     def load(cls, rule: Rule, text: str | None) -> Limiter:
         """Restore a limiter from its stored state, or reset it if that is corrupt."""
         try:
-            state = _STATE.validate_json(text or "{}")
+            state = _state_adapter().validate_json(text or "{}")
         except ValidationError:
             state = _State()
         return cls(rule=rule, **cast("dict[str, Any]", state))
