@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import shutil
 import signal
@@ -10,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -248,6 +250,17 @@ async def test_hazard_falls_back_to_spawning_with_one_warning(app: App, reason: 
     assert len(app.pids("imports")) == 4  # The worker, one server, and two children.
     [warning] = app.lines("output", "Spawning child processes because")
     assert reason in warning
+
+
+async def test_other_platforms_spawn(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(fork_server, "sys", SimpleNamespace(platform="darwin"))
+    caplog.set_level(logging.INFO)
+    async with make_runtime(isolated_jobs.recycled):
+        pids = [await (await isolated_jobs.recycled.dispatch()).result(timeout=TIMEOUT_SECONDS) for _ in range(3)]
+        assert parent_of(pids[-1]) == os.getpid()
+    assert caplog.messages.count("Spawning child processes because forking is unsafe on this platform") == 1
 
 
 def test_gevent_is_a_hazard() -> None:
