@@ -97,7 +97,9 @@ async def test_sigterm_to_all_processes_interrupts_no_task(shop: Shop) -> None:
     canary = shop.start(*HOLD)
     await until(lambda: shop.log)
     [child] = children_of(canary.pid)
-    for pid in (*children_of(child), child, canary.pid):
+    servers = children_of(child)
+    forks = [pid for server in servers for pid in children_of(server)]
+    for pid in (*forks, *servers, child, canary.pid):
         os.kill(pid, signal.SIGTERM)
     shop.allow("go")
     assert canary.wait(TIMEOUT_SECONDS) == 0
