@@ -43,8 +43,25 @@ def ignore_unrelated_children() -> None:
     unrelated_children.update(children_of(os.getpid()))
 
 
+@pytest.fixture(params=["fork", "spawn"])
+def either_start_method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "spawn":
+        monkeypatch.setenv("TEST_FORK_HAZARD", "1")
+
+
 def children() -> set[int]:
-    return {pid for pid in children_of(os.getpid()) if is_alive(pid)} - unrelated_children
+    """Return the live child processes, whether forked or spawned."""
+    direct = set(children_of(os.getpid())) - unrelated_children
+    return {
+        pid for child in direct for pid in (children_of(child) if is_fork_server(child) else [child]) if is_alive(pid)
+    }
+
+
+def is_fork_server(pid: int) -> bool:
+    try:
+        return b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 async def wait_for_outcomes(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
@@ -255,6 +272,7 @@ async def test_log_records_are_forwarded_to_the_worker(
 # Termination
 
 
+@pytest.mark.usefixtures("either_start_method")
 async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.spin, jobs.sleep, jobs.pid, queues={"default": 1}):
         for number, job in enumerate((jobs.spin, jobs.sleep)):
@@ -274,6 +292,7 @@ async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime
         await until(lambda: not children())
 
 
+@pytest.mark.usefixtures("either_start_method")
 async def test_shutdown_kills_the_child_and_releases_its_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     runtime = make_runtime(jobs.spawn_child, grace=0)
     async with runtime:
@@ -300,11 +319,14 @@ def start_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 async def test_timeout_starts_when_the_handler_starts(make_runtime: MakeRuntime, start_file: Path) -> None:
     async with make_runtime(jobs.deadline, context=jobs.slow_services):
         os.unlink(start_file)
+        dispatched_at = datetime.now(UTC)
         handle = await jobs.deadline.options(timeout=600).dispatch()
         await until(children)
-        before = datetime.now(UTC)
+        # Delay the start by longer than the claim took, so that a deadline based on the claim is too early.
+        delay = datetime.now(UTC) - dispatched_at
+        await asyncio.sleep(delay.total_seconds())
         jobs.write_marker(start_file)
-        assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
+        assert await handle.result(timeout=60) >= dispatched_at + delay + timedelta(seconds=600)
 
 
 @pytest.mark.long
@@ -340,6 +362,7 @@ CRASHES = [
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, jobs.die_twice, jobs.in_worker, queues={"default": 4}) as runtime:
         neighbor = await jobs.in_worker.dispatch()
@@ -359,6 +382,7 @@ async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime)
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, queues={"default": 4}):
         closing = [Work(action="close", argument=last) for last in ("6", "90", "100")]
@@ -401,6 +425,7 @@ async def test_idle_children_exit_the_app_context_and_stop(
 
 @pytest.mark.long
 @pytest.mark.system
+@pytest.mark.usefixtures("either_start_method")
 async def test_resource_limits_are_enforced(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.allocate, jobs.tight, jobs.burn_cpu, queues={"default": 4}):
         # The minimum memory limit is enough to start.
@@ -442,7 +467,7 @@ async def test_child_over_its_memory_limit_does_not_start(make_runtime: MakeRunt
 
 
 @pytest.mark.long
-async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
+async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any, start_file: Path) -> None:
     async with make_runtime(jobs.pid, context=worker_only_context):
         run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
     assert outcomes == [aj.Outcome.FAILED]
@@ -450,7 +475,8 @@ async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monk
     assert "in worker_only_context" in run.errors[-1].stack
 
     monkeypatch.setattr(process, "START_SECONDS", 0.01)
-    async with make_runtime(jobs.pid):
+    async with make_runtime(jobs.pid, context=jobs.slow_services):
+        os.unlink(start_file)
         run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
     assert run.errors[-1].message == "The child process did not start within 0.01 s."
     assert not children()
@@ -595,6 +621,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("either_start_method")
 async def test_children_die_with_their_worker(tmp_path: Path) -> None:
     # The first handler never releases the GIL, and the second starts a subprocess.
     markers = [tmp_path / "spin", tmp_path / "family"]
