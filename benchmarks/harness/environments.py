@@ -16,6 +16,7 @@ _STAMP = "installed.txt"
 _FAILURE = "failed.txt"
 _UVLOOP = "uvloop>=0.21,<1"
 """`actorjobs worker` uses uvloop if it is installed, so every asyncio peer gets it too."""
+_DJANGO = "django>=5.2,<7"
 _VERSIONS = ("3.14", "3.13", "3.12", "3.11")
 
 
@@ -39,7 +40,8 @@ ENVIRONMENTS = {
     "celery": Environment(("celery>=5.7,<5.8", "kombu>=5.7,<5.8")),
     "oban": Environment(("oban>=0.7,<0.8", _UVLOOP), oldest_python=(3, 12)),
     "pgqueuer": Environment(("pgqueuer[asyncpg]>=1.6,<1.7", "asyncpg>=0.30,<1", _UVLOOP)),
-    "procrastinate": Environment(("procrastinate>=3.10,<3.11", "psycopg[binary,pool]>=3.2,<4", _UVLOOP)),
+    "procrastinate": Environment(("procrastinate>=3.10,<3.11", "psycopg[binary,pool]>=3.2,<4", _DJANGO, _UVLOOP)),
+    "huey": Environment(("huey>=3.5,<3.6",)),
     "dbos": Environment(("dbos>=3.9,<4", "psycopg[binary]>=3.2,<4")),
     "temporal": Environment(("temporalio>=1.38,<2",)),
     "saq": Environment(("saq[postgres]>=0.26.4,<0.27", "psycopg[binary,pool]>=3.2,<4", _UVLOOP)),
@@ -81,12 +83,12 @@ def install(name: str) -> None:
     (directory / _STAMP).write_text(environment.stamp, encoding="utf-8")
 
 
-def missing_reason(name: str) -> str:
+def missing_reason(name: str, *, command: str = "benchmarks.peers") -> str:
     """Return why an installation failed, or how to install if it was never tried."""
     failure = DIRECTORY / name / _FAILURE
     if failure.is_file():
         return f"installation failed: {failure.read_text(encoding='utf-8')}"
-    return "not installed (run `python -m benchmarks.peers --install`)"
+    return f"not installed (run `python -m {command} --install`)"
 
 
 def _create(environment: Environment, name: str) -> None:

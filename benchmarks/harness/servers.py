@@ -15,15 +15,16 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.reporting import machine
-from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ
+from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, VALKEY
 
 VARIABLES = {
     POSTGRESQL: "ACTORJOBS_TEST_POSTGRES_URL",
     MARIADB: "ACTORJOBS_TEST_MARIADB_URL",
     RABBITMQ: "ACTORJOBS_TEST_RABBITMQ_URL",
+    VALKEY: "ACTORJOBS_TEST_VALKEY_URL",
 }
 _DRIVERS = {POSTGRESQL: "postgresql+asyncpg", MARIADB: "mysql+asyncmy"}
-_PORTS = {POSTGRESQL: 5432, MARIADB: 3306, RABBITMQ: 5672}
+_PORTS = {POSTGRESQL: 5432, MARIADB: 3306, RABBITMQ: 5672, VALKEY: 6379}
 DEFAULT_HOST = "%2F"
 """RabbitMQ's default virtual host `/`, percent-encoded so that every client accepts it."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -80,6 +81,27 @@ def cpu(*, worker: int | None, broker: int | None, database: int | None) -> Cpu:
     return Cpu(cpu_seconds(worker, now), cpu_seconds(broker, now), cpu_seconds(database, now))
 
 
+def precise_cpu_seconds(*roots: int) -> float:
+    """Return the CPU seconds of some process trees, without rounding to clock ticks.
+
+    Only the time of exited descendants is still rounded.
+    """
+    all_processes = processes()
+    seconds = 0.0
+    for pid in (pid for root in roots for pid in process_tree(root, all_processes)):
+        with suppress(OSError):  # The process may have exited.
+            clock = (~pid << 3) | 2  # The ID that clock_getcpuclockid(3) returns.
+            seconds += time.clock_gettime(clock) + all_processes[pid].children
+    return seconds
+
+
+def voluntary_switches(root: int) -> dict[str, int]:
+    """Return how often each thread of a process tree has blocked, keyed by thread ID."""
+    threads = [path for pid in process_tree(root, processes()) for path in Path(f"/proc/{pid}/task").glob("*")]
+    counts = {thread.name: _value(f"{thread}/status", "voluntary_ctxt_switches") for thread in threads}
+    return {thread: int(count) for thread, count in counts.items() if count}
+
+
 def find_listener(port: int) -> int | None:
     """Return the lowest PID among the processes that listen on `port`.
 
@@ -122,6 +144,11 @@ def megabytes(root: int) -> float:
 def proportional_megabytes(root: int) -> float:
     """Return the tree's proportional set size, which counts shared memory only once."""
     return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss") for pid in process_tree(root, processes()))
+
+
+def anonymous_megabytes(root: int) -> float:
+    """Return the tree's memory without mapped files, counting shared pages only once."""
+    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss_Anon") for pid in process_tree(root, processes()))
 
 
 def _status(pid: int, name: str) -> float:

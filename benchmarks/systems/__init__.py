@@ -12,6 +12,7 @@ POSTGRESQL = "postgresql"
 MARIADB = "mariadb"
 RABBITMQ = "rabbitmq"
 SQLITE = "sqlite"
+VALKEY = "valkey"
 
 ACTORJOBS = "actorjobs"
 NOTHING = "nothing"

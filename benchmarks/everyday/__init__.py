@@ -1,0 +1,1 @@
+"""Everyday workloads: single dispatches, process pools, storage, idling and cold starts."""

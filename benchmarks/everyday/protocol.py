@@ -1,0 +1,30 @@
+"""Data exchanged between the driver and the measured processes."""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+VARIABLE = "BENCHMARK_SETTINGS"
+START = struct.Struct("qqd")
+"""The record that a handler appends: the run's number, the PID and the monotonic time."""
+
+
+class Settings(NamedTuple):
+    """The configuration of a measured process, passed as JSON in `VARIABLE`."""
+
+    store: str
+    starts: str
+    """The path of the file to which handlers append their `START` records."""
+    broker: str = ""
+    prefix: str = ""
+    """The prefix of the keys in the broker."""
+    command: str = ""
+    concurrency: int = 10
+    payload_bytes: int = 0
+    is_large: bool = False
+    """Whether the application is large and performs its runs in child processes."""
+    barrier: int = 0
+    """The number of runs that must have started before any handler returns."""
+    cutoff: float = 0.0
+    """The Unix time before which `purge` deletes finished runs."""

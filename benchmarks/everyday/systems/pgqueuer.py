@@ -1,0 +1,53 @@
+"""The application in PgQueuer on PostgreSQL, with asyncpg."""
+
+from __future__ import annotations
+
+import json
+from importlib import import_module
+from typing import Any
+
+from benchmarks.everyday import application
+from benchmarks.everyday.application import INSERT_ORDER, PAYLOAD, SETTINGS
+
+pgqueuer: Any = import_module("pgqueuer")
+
+
+async def _connect() -> tuple[Any, Any]:
+    """Return a new connection, and PgQueuer's queries on that connection."""
+    connection = await import_module("asyncpg").connect(SETTINGS.store)
+    return connection, pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
+
+
+def _encode(number: int | None) -> bytes:
+    return json.dumps([number, PAYLOAD]).encode()
+
+
+async def prepare() -> None:
+    _, queries = await _connect()
+    await queries.install()
+
+
+async def work() -> None:
+    async def perform(job: Any) -> None:
+        application.perform(*json.loads(job.payload))
+
+    _, queries = await _connect()
+    queuer = pgqueuer.PgQueuer(queries.driver)
+    queuer.entrypoint("work")(perform)
+    await queuer.qm.run(batch_size=SETTINGS.concurrency)
+
+
+async def key() -> None:
+    _, queries = await _connect()
+    await application.serve_async(lambda number: queries.enqueue("work", _encode(number), dedupe_key=f"order-{number}"))
+
+
+async def tx() -> None:
+    async def request(number: int | None) -> None:
+        async with connection.transaction():
+            await connection.execute(INSERT_ORDER)
+            if number is not None:
+                await queries.enqueue("work", _encode(number))
+
+    connection, queries = await _connect()
+    await application.serve_async(request)

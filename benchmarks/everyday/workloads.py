@@ -1,0 +1,280 @@
+"""The workloads. Each is a generator that yields the results of one turn at a time.
+
+The driver alternates between the generators of all systems. A generator verifies its
+runs before it ends, and a failure discards everything that it has yielded.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+
+from benchmarks.everyday.deployment import CELERY, HUEY, PGQUEUER, PROCRASTINATE, Deployment, System, deploy, stop
+from benchmarks.everyday.wire import counting_proxy
+from benchmarks.harness import servers
+from benchmarks.harness.trial import TrialFailed
+from benchmarks.reporting import machine
+from benchmarks.systems import MARIADB, POSTGRESQL, SQLITE
+
+Results = dict[str, float]
+Turns = Generator[Results, None, None]
+
+CHILDREN = 8
+STORAGE_STEPS = 10
+SETTLE_SECONDS = 0.05
+"""The time allowed for work that follows a dispatch, such as its notification."""
+_BYTES = {
+    POSTGRESQL: "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables",
+    SQLITE: "SELECT (page_count - freelist_count) * page_size "
+    "FROM pragma_page_count, pragma_freelist_count, pragma_page_size",
+    # InnoDB allocates a megabyte at a time, so count the pages in use.
+    MARIADB: "SELECT sum(stat_value) * @@innodb_page_size FROM mysql.innodb_index_stats "
+    "WHERE database_name = database() AND stat_name = 'n_leaf_pages'",
+}
+_TABLES = "SELECT relid::regclass::text FROM pg_stat_user_tables"
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The number of turns, and a factor for the work in each turn."""
+
+    repeat: int
+    scale: float
+
+    def scaled(self, count: int) -> int:
+        return max(1, round(count * self.scale))
+
+
+def children(system: System, size: Size) -> Turns:
+    with deploy(system, POSTGRESQL, is_large=True, concurrency=CHILDREN) as deployment:
+        client = deployment.start("plain")
+        deployment.request(client, 1)
+        _drain(deployment)  # This caches the bytecode.
+        for _ in range(size.repeat):
+            deployment.request(client, CHILDREN)
+            worker = deployment.start_worker(barrier=deployment.dispatched)  # Each run holds a child of its own.
+            deployment.wait_until_started(worker)
+            cpu = machine.precise_cpu_seconds(worker.pid)
+            pids = {start.pid for start in deployment.starts()[-CHILDREN:]}
+            deployment.request(client, size.scaled(400))  # Running copies some of the shared pages.
+            deployment.wait_until_succeeded(worker)
+            memory = machine.anonymous_megabytes(worker.pid)
+            measured = pids.intersection(machine.process_tree(worker.pid, machine.processes())) - {worker.pid}
+            deployment.check(len(measured) == CHILDREN, f"Expected {CHILDREN} live children, got {len(measured)}.")
+            stop(worker)
+            yield {"memory, MB": memory, "CPU until all children work, s": cpu}
+
+
+def dispatch(command: str, system: System, size: Size) -> Turns:
+    """Measure a request with a dispatch, and subtract the same request without it."""
+
+    def added(cost: Callable[[bool], float]) -> float:
+        return cost(True) - (0.0 if command == "key" else cost(False))  # `key` has no surrounding transaction.
+
+    def statements(dispatch: bool) -> float:
+        before = proxy.statements
+        deployment.request(counted, 1, dispatch=dispatch)
+        time.sleep(SETTLE_SECONDS)
+        return proxy.statements - before
+
+    def milliseconds(dispatch: bool) -> float:
+        count = size.scaled(100)
+        before = machine.precise_cpu_seconds(client.pid, server)
+        deployment.request(client, count, dispatch=dispatch)
+        time.sleep(SETTLE_SECONDS)
+        return 1000 * (machine.precise_cpu_seconds(client.pid, server) - before) / count
+
+    server = _postgres_pid()
+    with deploy(system, POSTGRESQL) as deployment:
+        # A separate client uses the proxy, so that the proxy does not affect the CPU time.
+        with counting_proxy(deployment.settings.store) as proxy:
+            counted = deployment.start(command, store=proxy.url)
+            deployment.request(counted, 20)
+            time.sleep(SETTLE_SECONDS)
+            yield {"statements added": statistics.median(added(statements) for _ in range(9))}
+            stop(counted)
+        client = deployment.start(command)
+        deployment.request(client, 40)
+        yield {}  # Every system warms up before the first timed turn.
+        for _ in range(3 * size.repeat):
+            yield {"CPU added, client and server, ms": added(milliseconds)}
+        _drain(deployment)
+
+
+def storage(store: str, system: System, size: Size) -> Turns:
+    """Measure bytes, in one turn because they do not depend on timing."""
+
+    def perform(*, vacuum: bool) -> float:
+        """Perform a step of runs, and return their WAL without that of the vacuum."""
+        before = wal()
+        deployment.request(client, step)
+        deployment.wait_until_succeeded(worker)
+        written = wal() - before
+        if vacuum:
+            _vacuum(deployment, store)
+        return written
+
+    def wal() -> float:
+        return float(deployment.query("SELECT pg_current_wal_insert_lsn() - '0/0'")[0]) if store == POSTGRESQL else 0.0
+
+    step = size.scaled(500)
+    with deploy(system, store, concurrency=100) as deployment:
+        if store == POSTGRESQL:
+            for table in deployment.query(_TABLES):
+                deployment.query(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
+            deployment.query("CHECKPOINT")  # This postpones the next timed checkpoint.
+        client = deployment.start("burst")
+        worker = deployment.start_worker()
+        perform(vacuum=True)
+        first_size = float(deployment.query(_BYTES[store])[0])
+        fresh = [perform(vacuum=True) for _ in range(STORAGE_STEPS - 1)]
+        growth = float(deployment.query(_BYTES[store])[0]) - first_size
+        results = {f"bytes per run, {store}": growth / (len(fresh) * step)}
+        if store == POSTGRESQL:
+            results["WAL bytes per run, fresh store"] = statistics.median(fresh) / step
+            kept = STORAGE_STEPS * step
+            # Days pass between a run's insertion, deletion and vacuum, so checkpoints separate them. Only the
+            # second replacement reuses space, as a steady state does.
+            for _ in range(2):
+                cutoff = time.time()
+                stop(worker)
+                worker = deployment.start_worker()
+                deployment.query("ANALYZE")
+                deployment.query("CHECKPOINT")
+                before = wal()
+                for _ in range(STORAGE_STEPS):
+                    perform(vacuum=False)
+                stop(worker)  # Only the oldest worker runs retention.
+                deployment.run("purge", cutoff=cutoff)
+                deployment.purged += kept
+                left = deployment.count_succeeded()
+                deployment.check(left == kept, f"Expected retention to leave {kept} runs, got {left}.")
+                deployment.query("CHECKPOINT")
+                _vacuum(deployment, store)
+                results["WAL bytes per run, steady state"] = (wal() - before) / kept
+    yield results
+
+
+def idle(system: System, size: Size) -> Turns:
+    # A dispatch on a connection comes last, because it can make the worker poll faster for a while.
+    commands = {"plain": "plain"} | ({} if system is HUEY else {"django": "Django", "connection": "tx=Connection"})
+    random = Random(1)
+    with deploy(system, SQLITE) as deployment:
+        clients = {}
+        for command, label in commands.items():
+            clients[label] = deployment.start(command)
+            deployment.request(clients[label], 1)
+        for _ in range(size.repeat):
+            worker = (
+                deployment.start_worker()
+            )  # Each turn has a new worker, because Huey polls less the longer it idles.
+            deployment.request(clients["plain"], 1)
+            deployment.wait_until_succeeded(worker)
+            time.sleep(2 * size.scale)
+            cpu = machine.precise_cpu_seconds(worker.pid)
+            switches = machine.voluntary_switches(worker.pid)
+            started_at = time.monotonic()
+            time.sleep(5 * size.scale)
+            seconds = time.monotonic() - started_at
+            cpu = machine.precise_cpu_seconds(worker.pid) - cpu
+            wakeups = sum(n - switches.get(thread, 0) for thread, n in machine.voluntary_switches(worker.pid).items())
+            results = {"CPU, ms/s": 1000 * cpu / seconds, "wake-ups/s": wakeups / seconds}
+            for label, client in clients.items():
+                latencies: list[float] = []
+                for _ in range(size.scaled(12)):
+                    time.sleep(random.uniform(0.05, 0.15))  # A fixed pause could fall in step with the polls.
+                    dispatched_at = deployment.request(client, 1)
+                    deployment.wait_until_started(worker)
+                    latencies.append(deployment.starts()[-1].at - dispatched_at)
+                results[f"dispatch to start, {label}, ms"] = 1000 * statistics.median(latencies)
+            deployment.wait_until_succeeded(worker)
+            stop(worker)
+            yield results
+
+
+def payload(system: System, size: Size) -> Turns:
+    count = size.scaled(150)
+    server = [] if system is HUEY else [_postgres_pid()]
+    with deploy(system, SQLITE if system is HUEY else POSTGRESQL, payload_bytes=50_000) as deployment:
+        client = deployment.start("burst")
+        deployment.request(client, size.scaled(20))
+        worker = deployment.start_worker()
+        deployment.wait_until_succeeded(worker)
+        yield {}  # Every system warms up before the first timed turn.
+        for _ in range(2 * size.repeat):
+            before = machine.precise_cpu_seconds(client.pid, worker.pid, *server)
+            deployment.request(client, count)
+            deployment.wait_until_succeeded(worker)
+            cpu = machine.precise_cpu_seconds(client.pid, worker.pid, *server) - before
+            yield {"CPU per run, client, worker and server, ms": 1000 * cpu / count}
+        correct = int(deployment.run("count_results"))
+        deployment.check(correct == deployment.dispatched, f"Expected {deployment.dispatched} results, got {correct}.")
+
+
+def cold(system: System, size: Size) -> Turns:
+    def first_request(command: str, *, dispatch: bool = True) -> tuple[float, float, float]:
+        started_at = time.monotonic()
+        client = deployment.start(command)
+        deployment.request(client, 1, dispatch=dispatch)
+        seconds = time.monotonic() - started_at
+        costs = seconds, machine.precise_cpu_seconds(client.pid), machine.anonymous_megabytes(client.pid)
+        stop(client)
+        return costs
+
+    with deploy(system, POSTGRESQL) as deployment:
+        for command in ("plain", "django"):  # This caches the bytecode.
+            first_request(command)
+        *_, baseline = first_request("bare_django", dispatch=False)
+        *_, memory = first_request("django")
+        yield {"memory added to a Django process, MB": memory - baseline}
+        for _ in range(2 * size.repeat):
+            seconds, cpu, _memory = first_request("plain")
+            yield {"time to the first dispatch, s": seconds, "CPU to the first dispatch, s": cpu}
+        _drain(deployment)
+
+
+def _drain(deployment: Deployment) -> None:
+    worker = deployment.start_worker()
+    deployment.wait_until_succeeded(worker)
+    stop(worker)
+
+
+def _vacuum(deployment: Deployment, store: str) -> None:
+    """Make the space of dead rows reusable, or update the statistics that hold the size."""
+    if store == POSTGRESQL:
+        deployment.query(f"VACUUM (TRUNCATE false) {', '.join(deployment.query(_TABLES))}")
+    elif store == MARIADB:
+        deployment.query(f"ANALYZE TABLE {', '.join(deployment.query('SHOW TABLES'))}")
+
+
+def _postgres_pid() -> int:
+    pid = servers.process(POSTGRESQL)
+    if pid is None:
+        raise TrialFailed("The PostgreSQL process was not found. Use a local server that runs as your user.")
+    return pid
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    name: str
+    turns: Callable[[System, Size], Turns]
+    store: str
+    peers: tuple[System, ...] = ()
+
+
+WORKLOADS = (
+    Workload("children", children, POSTGRESQL, (CELERY,)),
+    Workload("django", partial(dispatch, "django"), POSTGRESQL, (PROCRASTINATE,)),
+    Workload("tx", partial(dispatch, "tx"), POSTGRESQL, (PGQUEUER,)),
+    Workload("key", partial(dispatch, "key"), POSTGRESQL, (PGQUEUER,)),
+    Workload("storage", partial(storage, POSTGRESQL), POSTGRESQL, (PROCRASTINATE,)),
+    Workload("storage", partial(storage, SQLITE), SQLITE),
+    Workload("storage", partial(storage, MARIADB), MARIADB),
+    Workload("idle", idle, SQLITE, (HUEY,)),
+    Workload("payload", payload, POSTGRESQL, (HUEY,)),
+    Workload("cold", cold, POSTGRESQL, (CELERY, PROCRASTINATE)),
+)

@@ -1,0 +1,77 @@
+"""Test that the everyday benchmarks run, count correctly and reject broken setups."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+
+import psycopg
+import pytest
+
+from benchmarks.everyday.__main__ import build_rows, measure
+from benchmarks.everyday.deployment import ACTORJOBS, HUEY, System, deploy
+from benchmarks.everyday.wire import counting_proxy
+from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload
+from benchmarks.harness import servers
+from benchmarks.harness.plan import ROOT
+from benchmarks.harness.trial import TrialFailed
+from benchmarks.systems import POSTGRESQL, SQLITE
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks read /proc")
+
+EARLIER = replace(ACTORJOBS, name="abc1234", build="abc1234")
+
+
+def test_systems_alternate_and_a_failed_check_discards_earlier_turns() -> None:
+    order: list[System] = []
+
+    def turns(system: System, size: Size) -> Turns:
+        for value in (1.0, 9.0, 2.0):
+            order.append(system)
+            yield {"ms": value}
+        if system is HUEY:
+            raise TrialFailed("A run is missing.")
+
+    assert measure(Workload("test", turns, SQLITE), [ACTORJOBS, HUEY], Size(1, 1.0)) == {ACTORJOBS: {"ms": 2.0}}
+    assert order == [ACTORJOBS, HUEY, HUEY, ACTORJOBS, ACTORJOBS, HUEY]
+
+
+def test_rows_have_the_ratio_and_the_peers() -> None:
+    results = {ACTORJOBS: {"MB": 300.0, "s": 1.5}, EARLIER: {"MB": 1200.0}, HUEY: {"MB": 48.25}}
+    assert list(build_rows("test", results, EARLIER)) == [
+        ["test", "MB", "300", "1,200", "0.25", "Huey 48.2"],
+        ["test", "s", "1.5", "-", "-", "-"],
+    ]
+
+
+def test_proxy_counts_each_statement_once(postgres_server: str) -> None:
+    with counting_proxy(postgres_server) as proxy, psycopg.connect(proxy.url, autocommit=True) as connection:
+        with connection.transaction():
+            connection.execute("SELECT repeat('C', 100000) FROM generate_series(1, %s::integer)", [3])
+        assert proxy.statements == 3
+        connection.execute("SELECT 1; SELECT 2")
+        assert proxy.statements == 5
+
+
+@pytest.mark.long
+def test_a_run_that_is_performed_twice_fails_verification() -> None:
+    with deploy(ACTORJOBS, SQLITE) as deployment:
+        client = deployment.start("plain")
+        deployment.request(client, 1)
+        deployment.dispatched = 0
+        deployment.request(client, 1)
+        deployment.dispatched = 2
+        with pytest.raises(TrialFailed, match="exactly once"):
+            deployment.wait_until_succeeded(deployment.start_worker())
+
+
+@pytest.mark.long
+def test_every_workload_runs(postgres_server: str) -> None:
+    if servers.process(POSTGRESQL) is None:
+        pytest.skip("the PostgreSQL process is not visible")
+    command = [sys.executable, "-m", "benchmarks.everyday", "--repeat", "1", "--scale", "0.02"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    measured = {line.split()[1] for line in result.stdout.splitlines()[2:]}
+    assert measured == {workload.name for workload in WORKLOADS}
