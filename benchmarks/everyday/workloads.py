@@ -31,9 +31,9 @@ _BYTES = {
     POSTGRESQL: "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables",
     SQLITE: "SELECT (page_count - freelist_count) * page_size "
     "FROM pragma_page_count, pragma_freelist_count, pragma_page_size",
-    # InnoDB allocates a megabyte at a time, so count the pages in use.
-    MARIADB: "SELECT sum(stat_value) * @@innodb_page_size FROM mysql.innodb_index_stats "
-    "WHERE database_name = database() AND stat_name = 'n_leaf_pages'",
+    # InnoDB allocates a megabyte at a time, so count the pages in use. They all fit in the buffer pool.
+    MARIADB: "SELECT count(*) * @@innodb_page_size FROM information_schema.innodb_buffer_page "
+    "WHERE instr(table_name, database())",
 }
 _TABLES = "SELECT relid::regclass::text FROM pg_stat_user_tables"
 
@@ -114,8 +114,8 @@ def storage(store: str, system: System, size: Size) -> Turns:
         deployment.request(client, step)
         deployment.wait_until_succeeded(worker)
         written = wal() - before
-        if vacuum:
-            _vacuum(deployment, store)
+        if vacuum and store == POSTGRESQL:
+            _vacuum(deployment)
         return written
 
     def wal() -> float:
@@ -133,6 +133,7 @@ def storage(store: str, system: System, size: Size) -> Turns:
         first_size = float(deployment.query(_BYTES[store])[0])
         fresh = [perform(vacuum=True) for _ in range(STORAGE_STEPS - 1)]
         growth = float(deployment.query(_BYTES[store])[0]) - first_size
+        deployment.check(growth > 0, "Expected the database to grow.")
         results = {f"bytes per run, {store}": growth / (len(fresh) * step)}
         if store == POSTGRESQL:
             results["WAL bytes per run, fresh store"] = statistics.median(fresh) / step
@@ -154,7 +155,7 @@ def storage(store: str, system: System, size: Size) -> Turns:
                 left = deployment.count_succeeded()
                 deployment.check(left == kept, f"Expected retention to leave {kept} runs, got {left}.")
                 deployment.query("CHECKPOINT")
-                _vacuum(deployment, store)
+                _vacuum(deployment)
                 results["WAL bytes per run, steady state"] = (wal() - before) / kept
     yield results
 
@@ -243,12 +244,8 @@ def _drain(deployment: Deployment) -> None:
     stop(worker)
 
 
-def _vacuum(deployment: Deployment, store: str) -> None:
-    """Make the space of dead rows reusable, or update the statistics that hold the size."""
-    if store == POSTGRESQL:
-        deployment.query(f"VACUUM (TRUNCATE false) {', '.join(deployment.query(_TABLES))}")
-    elif store == MARIADB:
-        deployment.query(f"ANALYZE TABLE {', '.join(deployment.query('SHOW TABLES'))}")
+def _vacuum(deployment: Deployment) -> None:
+    deployment.query(f"VACUUM (TRUNCATE false) {', '.join(deployment.query(_TABLES))}")
 
 
 def _postgres_pid() -> int:

@@ -16,15 +16,17 @@ if not os.path.samefile(os.path.dirname(aj.__file__), "actorjobs"):
     raise RuntimeError(f"Expected the build in {os.getcwd()}, got {aj.__file__}.")
 
 
+@aj.job("work")
 async def perform(number: int, data: dict[str, Any]) -> Any:
     return application.perform(number, data)
 
 
+@aj.job("work", isolation="process")
 def perform_in_child(number: int, data: dict[str, Any]) -> Any:
     return application.perform(number, data)
 
 
-job: Any = aj.job("work", isolation="process")(perform_in_child) if SETTINGS.is_large else aj.job("work")(perform)
+job: Any = perform_in_child if SETTINGS.is_large else perform
 if SETTINGS.command != "django":  # The Django integration builds its own runtime.
     runtime = aj.Runtime(store=SETTINGS.store, jobs=[job], queues={"default": SETTINGS.concurrency})
 
