@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
@@ -22,6 +22,8 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     `False` if the session rolls back to a savepoint created before the registration.
     Plain connections are ignored, because they have no such events.
     """
+    if isinstance(tx, Connection):  # This avoids importing the ORM.
+        return
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 

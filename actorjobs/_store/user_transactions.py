@@ -178,10 +178,11 @@ def _disable_schema_translation(connection: Connection) -> Generator[None]:
 
 def _get_sync_connection(tx: Transaction) -> Connection | None:
     """Return the connection for a `Session` or `Connection`, or `None` otherwise."""
+    if isinstance(tx, Connection):  # Django's dispatches return here, and so never import the ORM.
+        return tx
     from sqlalchemy.orm import Session
 
-    connection = tx.connection() if isinstance(tx, Session) else tx
-    return connection if isinstance(connection, Connection) else None
+    return tx.connection() if isinstance(tx, Session) else None
 
 
 async def _get_connection(tx: Transaction) -> Connection | AsyncConnection:
