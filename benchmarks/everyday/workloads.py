@@ -24,7 +24,9 @@ Results = dict[str, float]
 Turns = Generator[Results, None, None]
 
 CHILDREN = 8
-STORAGE_STEPS = 10
+GENERATIONS = 3
+"""The generations of runs that a store keeps. With only one, too few pages would hold runs of different ages."""
+STEPS_PER_GENERATION = 4
 SETTLE_SECONDS = 0.05
 """The time allowed for work that follows a dispatch, such as its notification."""
 _BYTES = {
@@ -35,6 +37,7 @@ _BYTES = {
     MARIADB: "SELECT count(*) * @@innodb_page_size FROM information_schema.innodb_buffer_page "
     "WHERE instr(table_name, database())",
 }
+_PURGE_LAG = "SELECT `count` FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
 _TABLES = "SELECT relid::regclass::text FROM pg_stat_user_tables"
 
 
@@ -108,20 +111,19 @@ def dispatch(command: str, system: System, size: Size) -> Turns:
 def storage(store: str, system: System, size: Size) -> Turns:
     """Measure bytes, in one turn because they do not depend on timing."""
 
-    def perform(*, vacuum: bool) -> float:
-        """Perform a step of runs, and return their WAL without that of the vacuum."""
+    def perform_step() -> float:
+        """Perform a step of runs, and return their WAL."""
         before = wal()
         deployment.request(client, step)
         deployment.wait_until_succeeded(worker)
-        written = wal() - before
-        if vacuum and store == POSTGRESQL:
-            _vacuum(deployment)
-        return written
+        return wal() - before
 
     def wal() -> float:
         return float(deployment.query("SELECT pg_current_wal_insert_lsn() - '0/0'")[0]) if store == POSTGRESQL else 0.0
 
     step = size.scaled(500)
+    generation = STEPS_PER_GENERATION * step
+    kept = GENERATIONS * generation
     with deploy(system, store, concurrency=100) as deployment:
         if store == POSTGRESQL:
             for table in deployment.query(_TABLES):
@@ -129,34 +131,35 @@ def storage(store: str, system: System, size: Size) -> Turns:
             deployment.query("CHECKPOINT")  # This postpones the next timed checkpoint.
         client = deployment.start("burst")
         worker = deployment.start_worker()
-        perform(vacuum=True)
-        first_size = float(deployment.query(_BYTES[store])[0])
-        fresh = [perform(vacuum=True) for _ in range(STORAGE_STEPS - 1)]
-        growth = float(deployment.query(_BYTES[store])[0]) - first_size
-        deployment.check(growth > 0, "Expected the database to grow.")
-        results = {f"bytes per run, {store}": growth / (len(fresh) * step)}
+        fresh: list[float] = []
+        sizes: list[float] = []
+        cutoffs: list[float] = []
+        for _ in range(GENERATIONS):
+            for _ in range(STEPS_PER_GENERATION):
+                fresh.append(perform_step())
+                if store == POSTGRESQL:
+                    _vacuum(deployment)
+            cutoffs.append(time.time())
+            time.sleep(1)  # Procrastinate takes an age instead of a cutoff, so it needs a margin.
+            sizes.append(_count_bytes(deployment, store))
+        deployment.check(sizes[-1] > sizes[0], "Expected the database to grow.")
+        results = {f"bytes per run, {store}": (sizes[-1] - sizes[0]) / (kept - generation)}
         if store == POSTGRESQL:
             results["WAL bytes per run, fresh store"] = statistics.median(fresh) / step
-            kept = STORAGE_STEPS * step
-            # Days pass between a run's insertion, deletion and vacuum, so checkpoints separate them. Only the
-            # second replacement reuses space, as a steady state does.
-            for _ in range(2):
-                cutoff = time.time()
-                stop(worker)
-                worker = deployment.start_worker()
-                deployment.query("ANALYZE")
+            steady: list[float] = []
+            for _ in range(2 * GENERATIONS):
+                deployment.query(f"ANALYZE {', '.join(deployment.query(_TABLES))}")
                 deployment.query("CHECKPOINT")
                 before = wal()
-                for _ in range(STORAGE_STEPS):
-                    perform(vacuum=False)
+                for _ in range(STEPS_PER_GENERATION):
+                    perform_step()
+                cutoffs.append(time.time())
                 stop(worker)  # Only the oldest worker runs retention.
-                deployment.run("purge", cutoff=cutoff)
-                deployment.purged += kept
-                left = deployment.count_succeeded()
-                deployment.check(left == kept, f"Expected retention to leave {kept} runs, got {left}.")
-                deployment.query("CHECKPOINT")
-                _vacuum(deployment)
-                results["WAL bytes per run, steady state"] = (wal() - before) / kept
+                _delete_generation(deployment, cutoffs.pop(0), kept)
+                steady.append(wal() - before)
+                worker = deployment.start_worker()
+            # The first replacement only scatters the runs over reused pages.
+            results["WAL bytes per run, steady state"] = statistics.mean(steady[GENERATIONS:]) / generation
     yield results
 
 
@@ -242,6 +245,24 @@ def _drain(deployment: Deployment) -> None:
     worker = deployment.start_worker()
     deployment.wait_until_succeeded(worker)
     stop(worker)
+
+
+def _count_bytes(deployment: Deployment, store: str) -> float:
+    deadline = time.monotonic() + 12
+    while store == MARIADB and deployment.query(_PURGE_LAG)[0] > 2 and time.monotonic() < deadline:
+        time.sleep(0.1)  # InnoDB removes old index entries in the background.
+    return float(deployment.query(_BYTES[store])[0])
+
+
+def _delete_generation(deployment: Deployment, cutoff: float, kept: int) -> None:
+    """Delete and vacuum the oldest runs. In production, checkpoints separate these events."""
+    deployment.query("CHECKPOINT")
+    deployment.run("purge", cutoff=cutoff)
+    left = deployment.count_succeeded()
+    deployment.check(left == kept, f"Expected retention to leave {kept} runs, got {left}.")
+    deployment.purged = deployment.dispatched - kept
+    deployment.query("CHECKPOINT")
+    _vacuum(deployment)
 
 
 def _vacuum(deployment: Deployment) -> None:
