@@ -17,10 +17,11 @@ import actorjobs as aj
 from actorjobs._model.run import After, RunFilter, new_id
 from actorjobs._store import Store
 from actorjobs._store.schema.columns import NIL_ID, HexBytes, id_text
-from actorjobs._store.schema.tables import metadata, runs
+from actorjobs._store.schema.tables import KEEPS_RESULT, metadata, runs, waits
 from actorjobs._store.workflows.inbox import Message
 from tests.store.conformance.support import accepted, ending, envelope, take
 from tests.store.databases import Stores, transactions_on
+from tests.support.waiting import TIMEOUT_SECONDS
 
 TRACEPARENT = "01-5c27005c27005c27005c27005c2700ff-e2275c00250a1a22-03"
 AWKWARD_IDS = [
@@ -181,3 +182,32 @@ async def test_sqlite_has_only_blobs_in_binary_columns(
             assert {name for (name,) in types} - {"null"} == {"blob"}, column
             with pytest.raises(sqlite3.IntegrityError, match="CHECK"), connection:
                 connection.execute(f"UPDATE {column.table} SET {column.name} = ?", [new_id()])
+
+
+@aj.job("ids:wait-for-nonsense")
+async def wait_for_nonsense(ctx: aj.DurableContext) -> str:
+    try:
+        await ctx.wait_for(double.handle("nonsense"))
+    except aj.RunFailed as error:
+        return str(error)
+    return ""
+
+
+async def test_wait_for_malformed_id_fails_as_for_deleted_run(every_url: str) -> None:
+    async with aj.Runtime(store=every_url, jobs=[wait_for_nonsense]):
+        assert await (await wait_for_nonsense.dispatch()).result(TIMEOUT_SECONDS) == "Run nonsense was deleted."
+
+
+async def test_batch_is_kept_while_its_run_is_awaited(store: Store) -> None:
+    kept, purged = [await store.batches.open(new_id(), "batch") for _ in range(2)]
+    member, _ = await accepted(store, envelope(batch=kept), envelope(batch=purged))
+    await store.attempts.settle([ending(claim) for claim in await take(store)])
+    [waiter] = await accepted(store, envelope())
+    for batch_id in (kept, purged):
+        await store.batches.seal(batch_id)
+    await store.dependencies.unblock((), (kept, purged))
+    async with store.engine.begin() as connection:
+        wait_row = {"run_id": waiter, "name": "wait", "source": member, "awaited_id": member, "state": KEEPS_RESULT}
+        await connection.execute(waits.insert().values(wait_row))
+    await store.retention.purge({aj.RunState.SUCCEEDED: 0.0}, 10)
+    assert [info.id for info in await store.batches.list(name=None, limit=10, cursor=None)] == [kept]

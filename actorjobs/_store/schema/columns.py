@@ -223,7 +223,7 @@ class HexBytes(TypeDecorator[str]):
     impl = NullType
     cache_ok = True
     size: ClassVar[int]
-    is_valid: ClassVar[Callable[[str], object]]
+    pattern: ClassVar[re.Pattern[str]]
 
     def __init__(self, strict: bool = True) -> None:
         super().__init__()
@@ -245,7 +245,7 @@ class HexBytes(TypeDecorator[str]):
         return ADAPTERS[dialect.name].binary_writer(dialect)
 
     def bind_processor(self, dialect: Dialect) -> Any:
-        write, is_valid = self._writer(dialect), type(self).is_valid
+        write, is_valid = self._writer(dialect), self.pattern.fullmatch
 
         def process(value: str | None) -> Any:
             if value is not None and is_valid(value):
@@ -273,7 +273,7 @@ class Uuid(HexBytes):
 
     cache_ok = True
     size = 16
-    is_valid = is_run_id
+    pattern = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
     read = staticmethod(read_id)
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
@@ -288,7 +288,7 @@ class SpanId(HexBytes):
 
     cache_ok = True
     size = 8
-    is_valid = re.compile("[0-9a-f]{16}").fullmatch
+    pattern = re.compile("[0-9a-f]{16}")
 
 
 class TraceId(HexBytes):
@@ -296,7 +296,7 @@ class TraceId(HexBytes):
 
     cache_ok = True
     size = 16
-    is_valid = re.compile("[0-9a-f]{32}").fullmatch
+    pattern = re.compile("[0-9a-f]{32}")
 
 
 class Traceparent(HexBytes):
@@ -304,7 +304,7 @@ class Traceparent(HexBytes):
 
     cache_ok = True
     size = 26
-    is_valid = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}").fullmatch
+    pattern = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
     @staticmethod
     def read(value: Any) -> str:

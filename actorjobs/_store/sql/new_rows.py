@@ -100,7 +100,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     for name in ("parent", "replay_of"):
         if fields[name] is not None and not is_run_id(fields[name]):
             raise InvalidOption(f"An envelope's {name} must be a run ID, which is a lowercase UUID.")
-    if envelope.traceparent is not None and not Traceparent.is_valid(envelope.traceparent):
+    if envelope.traceparent is not None and not Traceparent.pattern.fullmatch(envelope.traceparent):
         raise InvalidOption("traceparent is not a valid W3C trace context. Omit it to generate a new trace.")
     if envelope.priority not in range(10):
         raise InvalidOption(f"priority must be between 0 and 9, got {envelope.priority}.")

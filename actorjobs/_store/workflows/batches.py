@@ -411,6 +411,11 @@ _inner = batches.alias("inner_batches")
 _other = runs.alias("other_runs")
 _BATCH_TEXT = id_text(batches.c.id)
 """The ID of a batch, in the form that `runs.batch` has."""
+_CALLBACK_BATCHES = [literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS]
+"""The values of `runs.batch` for a batch's callbacks.
+
+MySQL looks them up in the index only if they are compared one by one.
+"""
 
 
 def _has_runs(states: Iterable[RunState]) -> ColumnElement[bool]:
@@ -429,8 +434,8 @@ def _has_runs(states: Iterable[RunState]) -> ColumnElement[bool]:
 
 def _has_called(states: Iterable[RunState]) -> ColumnElement[bool]:
     """Build the SQL condition that a batch has callback runs in these states."""
-    batch_values = [literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS]
-    return exists().where(runs.c.batch.in_(batch_values), runs.c.state.in_(["", *states]))
+    in_state = runs.c.state.in_(["", *states])
+    return or_(*(exists().where(runs.c.batch == value, in_state) for value in _CALLBACK_BATCHES))
 
 
 _filler = runs.alias("filler")
@@ -708,15 +713,16 @@ def _is_awaited() -> ColumnElement[bool]:
     """Build the SQL condition that an outside run depends on a batch or its runs."""
     member = runs.alias("member")
     dependent = runs.alias("dependent")
-    batch_values = [_BATCH_TEXT, *(literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS)]
+    batch_values = [_BATCH_TEXT, *_CALLBACK_BATCHES]
     elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in(batch_values))
     is_outside = (
         exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
     )
+    awaited = select(member.c.id).where(is_awaited(member.c.id)).limit(1)
     return or_(
         exists().where(dependencies.c.depends_on_id == batches.c.id, is_outside),
         exists().where(member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id, is_outside),
-        exists().where(member.c.batch.in_(batch_values), is_awaited(member.c.id)),
+        *(awaited.where(member.c.batch == value).scalar_subquery().is_not(None) for value in batch_values),
     )
 
 

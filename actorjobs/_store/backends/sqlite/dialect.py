@@ -32,6 +32,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
 from actorjobs._store.sql.rows import (
+    CLAIM_COLUMNS,
     CLAIMED_SQL,
     STEP_COLUMNS,
     UPSERT_STEP_SQL,
@@ -44,6 +45,7 @@ from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import SqlSyntax
 
 _ID_TEXT = SqliteSchema.id_text.format("id")
+_ID_INDEX = list(CLAIM_COLUMNS).index("run_id")
 
 _ADD = f"""
 INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))})
@@ -195,7 +197,7 @@ class SqliteDialect(Dialect):
         )
         rows = connection.exec_driver_sql(query, where | since).fetchall()
         if rows:
-            connection.exec_driver_sql(_CLAIM, [(now, owner, row.id) for row in rows])
+            _driver_cursor(connection).executemany(_CLAIM, [(now, owner, row[_ID_INDEX]) for row in rows])
         claimed_at = from_micros(now)
         claims = [waiting_row_to_claim(row, owner, claimed_at, from_micros) for row in rows]
         scanned_until = claimed_at if len(claims) < request.limit else None

@@ -26,7 +26,8 @@ class _Blob(UserDefinedType[bytes]):
         column = options.get("type_expression")
         if column is None:
             return "BLOB"
-        return f"BLOB CHECK (typeof({column.name}) IN ('blob', 'null') AND length({column.name}) = {self.size})"
+        name = column.name
+        return f"BLOB CHECK ({name} IS NULL OR (typeof({name}) = 'blob' AND length({name}) = {self.size}))"
 
 
 class SqliteSchema(SchemaAdapter):
