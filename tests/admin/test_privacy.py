@@ -308,19 +308,18 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
             if isinstance(column.type, ShortText | LongText) and (table, column.name) not in searched
         }
         others[table.name.removeprefix("actorjobs_")] = texts - {"id", "run_id", "namespace", "job", "queue", "state"}
-    ids = {"parent", "batch", "replay_of", "replayed_as", "input_from", "claimed_by", "traceparent"}
     assert {name: columns for name, columns in others.items() if columns} == {
-        "runs": {*ids, "retry", "fingerprint", "unique_digest", "error_group"},  # Digests are deleted with their run.
-        "attempts": {"outcome", "next_state", "worker", "actor", "span_id", "trace_id"},
-        "steps": {"kind", "branch", "hidden_fields", "other_run"},
-        "waits": {"name", "awaited_id"},  # `name` and `received_by` repeat the name of a journal entry.
-        "messages": {"recipient_id", "hidden_fields", "received_by", "sender"},  # The sender is a principal.
+        # Digests are deleted with their run.
+        "runs": {"batch", "claimed_by", "retry", "fingerprint", "unique_digest", "error_group"},
+        "attempts": {"outcome", "next_state", "worker", "actor"},
+        "steps": {"kind", "branch", "hidden_fields"},
+        "waits": {"name"},  # `name` and `received_by` repeat the name of a journal entry.
+        "messages": {"hidden_fields", "received_by", "sender"},  # The sender is a principal.
         "events": {"event"},
-        "dependencies": {"depends_on_id", "dependent_id", "input_fields"},
-        "batches": {"parent"},
-        "workers": {"host", "boot_id", "lock_path", "blocking_run_id", "schedules", "queues", "metadata"},
+        "dependencies": {"input_fields"},
+        "workers": {"host", "boot_id", "lock_path", "schedules", "queues", "metadata"},
         "queues": {"name", "reconciler"},
-        "schedules": {"timing", "schedules_digest", "previous_digests", "last_run"},
+        "schedules": {"timing", "schedules_digest", "previous_digests"},
         "limit_settings": {"rule"},
         "audit_log": {"action", "principal", "via"},  # Operators cannot erase their own audit entries.
         "operations": {"action", "stopped_by"},

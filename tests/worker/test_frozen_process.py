@@ -7,11 +7,12 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 import pytest
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, literal, select, text
 from sqlalchemy.util import await_only
 
 import actorjobs as aj
 from actorjobs._store.backends.mysql import database as mysql
+from actorjobs._store.schema.tables import metadata
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 may_finish: list[str] = []
@@ -37,8 +38,9 @@ def new_runtime(url: str, *schedules: aj.Schedule) -> aj.Runtime:
 @asynccontextmanager
 async def locked(runtime: aj.Runtime, table: str, column: str, value: str) -> AsyncGenerator[None]:
     async with runtime.store.engine.begin() as frozen:
-        query = text(f"SELECT 1 FROM actorjobs_{table} WHERE namespace = 'default' AND {column} = :value FOR UPDATE")
-        assert (await frozen.execute(query, {"value": value})).all()
+        columns = metadata.tables[f"actorjobs_{table}"].c
+        query = select(literal(1)).where(columns.namespace == "default", columns[column] == value).with_for_update()
+        assert (await frozen.execute(query)).all()
         yield
 
 
