@@ -117,6 +117,14 @@ async def test_documented_sql_finds_a_run(store: Store) -> None:
         assert await connection.scalar(text(query)) == TRACEPARENT.replace("-", "")
 
 
+async def test_sqlite_reads_blob_with_size_of_id_in_text_column_as_text(stores: Stores, sqlite_url: str) -> None:
+    store = await stores.opened(sqlite_url)
+    await accepted(store, envelope())
+    async with store.engine.begin() as connection:
+        await connection.execute(text("UPDATE actorjobs_runs SET tenant = :tenant"), {"tenant": b"t" * 16})
+    assert [claim.tenant for claim in await take(store)] == ["t" * 16]
+
+
 # --- a workload that writes every binary column ----------------------------------------------------------------------
 
 

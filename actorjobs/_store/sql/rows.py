@@ -209,8 +209,6 @@ def waiting_row_to_claim(
             column.
     """
     values = _read_claim(row)
-    if bytes in map(type, values.values()):
-        raise TypeError("A text column of the run has a binary value.")
     if not -MAX_INTEGER < sum([values[name] for name in _INTEGER_FIELDS]) < MAX_INTEGER:
         raise TypeError("An integer column of the run is out of range.")
     values |= {"owner": owner, "attempt": values["attempt"] + 1, "claimed_at": now}

@@ -33,6 +33,7 @@ from sqlalchemy.pool import StaticPool
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.schema.columns import HexBytes
+from actorjobs._store.schema.tables import metadata
 from actorjobs._store.sql.database import (
     FileLocked,
     MarkHealthy,
@@ -341,20 +342,21 @@ in JSON, so the affected row is treated as corrupt.
 """
 
 
-_BINARY_SIZES = frozenset(kind.size for kind in HexBytes.__subclasses__())
+_COLUMNS = [column for table in metadata.tables.values() for column in table.columns]
+_BINARY_SIZES = {column.type.size for column in _COLUMNS if isinstance(column.type, HexBytes)}
+_NEVER_BINARY = {column.name for column in _COLUMNS} - {
+    column.name for column in _COLUMNS if isinstance(column.type, HexBytes)
+}
 
 
-def _decode_row(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Decode the blobs that cannot be from a binary column.
+def _decode_row(cursor: sqlite3.Cursor, row: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Decode the blobs in columns that are not binary, which SQLite accepts.
 
-    SQLite accepts a blob in any column. One that happens to have the size of a binary
-    column is not decoded, so its row is treated as corrupt.
+    An expression does not have the name of its column, so the size is checked too.
     """
-    for value in row:
-        if type(value) is bytes and len(value) not in _BINARY_SIZES:
-            return tuple(
-                _decode_text(item) if type(item) is bytes and len(item) not in _BINARY_SIZES else item for item in row
-            )
+    for index, value in enumerate(row):
+        if type(value) is bytes and (len(value) not in _BINARY_SIZES or cursor.description[index][0] in _NEVER_BINARY):
+            row = (*row[:index], _decode_text(value), *row[index + 1 :])
     return row
 
 
