@@ -15,12 +15,12 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import FINISHED_DIGEST, attempts, dependencies, events, messages, runs, steps, waits
-from actorjobs._store.scripts import ScriptResolver
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import RUN_COLUMNS, Row, first_success_row, is_first_success, row_to_attempt, row_to_run
+from actorjobs._store.sql.scripts import ScriptResolver
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 

@@ -487,7 +487,7 @@ def _split_by_index(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
         *(({RunState.SUCCEEDED}, condition) for condition in SUCCEEDED_INDEXES),
     )
     return [
-        (as_indexed(condition), runs.c.state.in_([state.value for state in part.intersection(states)]))
+        (as_indexed(condition), runs.c.state.in_([state.value for state in part & set(states)]))
         for part, condition in parts
-        if part.intersection(states)
+        if part & set(states)
     ]
