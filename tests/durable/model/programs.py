@@ -214,17 +214,21 @@ class Reference:
     async def gather(self, blocks: Sequence[Block]) -> list[Any]:
         inherited = seen = self._has_seen_cancel
         results: list[Any] = []
-        errors: list[BaseException] = []
+        failed_compensations: list[BaseException] = []
+        cancellations: list[BaseException] = []
+        failures: list[BaseException] = []
         for block in blocks:
             self._has_seen_cancel = inherited
             try:
                 results.append(await interpret(block, self))
-            except (aj.StepFailed, aj.RunCanceled) as error:
-                errors.append(error)
+            except aj.StepFailed as error:
+                (failed_compensations if self._has_seen_cancel else failures).append(error)
+            except aj.RunCanceled as error:
+                cancellations.append(error)
             seen |= self._has_seen_cancel
         self._has_seen_cancel = seen
-        if errors:
-            raise min(errors, key=lambda error: not isinstance(error, aj.RunCanceled))
+        if errors := failed_compensations + cancellations + failures:
+            raise errors[0]
         return results
 
 
