@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
@@ -176,6 +177,9 @@ class Reference:
         self.before_cancel: set[str] = set()
         """The operations that completed in a branch that had not been canceled."""
         self.canceled_again: set[str] = set()
+        self.shielded: set[str] = set()
+        """The steps that ran while the program was handling an exception."""
+        self._outer_error = sys.exception()
         self.ending: tuple[aj.RunState, Any]
         """The final state, with the result or the name of the step that failed."""
         try:
@@ -195,6 +199,8 @@ class Reference:
             self.before_cancel.add(entry_name)
 
     async def step(self, step: Step) -> str:
+        if sys.exception() is not self._outer_error:
+            self.shielded.add(step.name)
         self._begin(step.name, step.name)
         if step.dispatches:
             self.children.add(step.name)

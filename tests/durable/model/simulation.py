@@ -285,8 +285,9 @@ class Simulation:
             for name in self.effects.keys() - reference.effects:
                 check(False, f"The handler never learned of the effect of {name}")
             check(not reference.canceled_again, f"A branch was canceled again at {reference.canceled_again}")
+            check(canceled.isdisjoint(reference.shielded), "A step was canceled while handling an exception")
             if len(self.plan) == 1:  # After a crash, a step that may have started is finished first.
-                missed = self.after_cancel & reference.before_cancel
+                missed = (self.after_cancel & reference.before_cancel) - reference.shielded
                 check(not missed, f"The cancellation was not delivered at {missed}")
 
 
