@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
@@ -176,6 +177,9 @@ class Reference:
         self.before_cancel: set[str] = set()
         """The operations that completed in a branch that had not been canceled."""
         self.canceled_again: set[str] = set()
+        self.shielded: set[str] = set()
+        """The steps that ran while the program was handling an exception."""
+        self._outer_error = sys.exception()
         self.ending: tuple[aj.RunState, Any]
         """The final state, with the result or the name of the step that failed."""
         try:
@@ -195,6 +199,8 @@ class Reference:
             self.before_cancel.add(entry_name)
 
     async def step(self, step: Step) -> str:
+        if sys.exception() is not self._outer_error:
+            self.shielded.add(step.name)
         self._begin(step.name, step.name)
         if step.dispatches:
             self.children.add(step.name)
@@ -214,17 +220,21 @@ class Reference:
     async def gather(self, blocks: Sequence[Block]) -> list[Any]:
         inherited = seen = self._has_seen_cancel
         results: list[Any] = []
-        errors: list[BaseException] = []
+        failed_compensations: list[BaseException] = []
+        cancellations: list[BaseException] = []
+        failures: list[BaseException] = []
         for block in blocks:
             self._has_seen_cancel = inherited
             try:
                 results.append(await interpret(block, self))
-            except (aj.StepFailed, aj.RunCanceled) as error:
-                errors.append(error)
+            except aj.StepFailed as error:
+                (failed_compensations if self._has_seen_cancel else failures).append(error)
+            except aj.RunCanceled as error:
+                cancellations.append(error)
             seen |= self._has_seen_cancel
         self._has_seen_cancel = seen
-        if errors:
-            raise min(errors, key=lambda error: not isinstance(error, aj.RunCanceled))
+        if errors := failed_compensations + cancellations + failures:
+            raise errors[0]
         return results
 
 
