@@ -82,6 +82,7 @@ nav:
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md
           - docs/jobs/actors.md
+          - docs/jobs/dependency-injection.md
           - docs/jobs/multi-tenancy.md
           - docs/jobs/cpu-bound.md
           - docs/jobs/events.md

@@ -2,6 +2,7 @@
 
 from actorjobs._jobs.context import JobLogger
 from actorjobs._jobs.declare.function import ArgsJob, JobDecorator, PayloadJob
+from actorjobs._jobs.declare.injection import Injector, Supply
 from actorjobs._jobs.declare.schedule import DjangoTask
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Callbacks
@@ -45,6 +46,7 @@ __all__ = [
     "FailedKey",
     "Frame",
     "HasId",
+    "Injector",
     "Isolation",
     "JobClass",
     "JobDecorator",
@@ -64,6 +66,7 @@ __all__ = [
     "StepKind",
     "StepOptions",
     "StepState",
+    "Supply",
     "Timer",
     "Transaction",
     "Upcast",

@@ -6,6 +6,7 @@ from actorjobs._jobs.context import JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import DurableJob, Job
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
+from actorjobs._jobs.declare.injection import inject
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
@@ -76,6 +77,7 @@ __all__ = [
     "current_context",
     "find_definitions",
     "get_definition",
+    "inject",
     "job",
     "limit_key",
     "parse_limit_keys",

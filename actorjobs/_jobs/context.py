@@ -103,6 +103,11 @@ class Supervisor(Protocol):
         """Whether part of the handler is running in a thread."""
         ...
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the whole handler is waiting for a timer, a message, or another run."""
+        ...
+
     async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Call the handler, inside any middleware."""
         ...

@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -242,6 +243,21 @@ class Runtime(DispatchMixin, Dispatcher):
             self._loop_thread = None
             self._registry.reopen()
 
+    @contextmanager
+    def _in_harness(self, clock: Clock, context: AppFactory | None, **settings: Any) -> Generator[None]:
+        """Replace the clock, the context (unless it is `None`), and settings for a test."""
+        if self._opened is not None or self._options.has_harness:
+            raise InvalidOption("This runtime is already open. Enter the harness before the application starts.")
+        if context is not None:
+            check_context(context)
+        original = self._options, self._setting_overrides
+        self._options = replace(self._options, clock=clock, app=context or self._options.app, has_harness=True)
+        self._setting_overrides = self._setting_overrides | settings
+        try:
+            yield
+        finally:
+            self._options, self._setting_overrides = original
+
     # Opening and closing
 
     async def __aenter__(self) -> Self:
@@ -389,6 +405,9 @@ class Runtime(DispatchMixin, Dispatcher):
             StorePermissionDenied: The first attempt failed for lack of a privilege.
             SchemaOutdated: The first attempt found an incompatible schema.
         """
+        if self._options.has_harness:  # A test has started the application's lifespan inside the harness.
+            yield self
+            return
         open_runtime = self.open if embed else self._connect
         retry_task: asyncio.Task[None] | None = None
         try:

@@ -119,6 +119,8 @@ class SessionOptions:
     app: AppFactory | None
     schedules: Sequence[Schedule]
     encryption: Keys | None
+    has_harness: bool = False
+    """Whether a `JobHarness` controls the runtime."""
 
 
 def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
@@ -209,7 +211,7 @@ class RuntimeSession:
         closing = self._closing
         store = self.store = await self._new_store()
         closing.push_async_callback(store.close)
-        await store.open()
+        await store.open(migrate=True if options.has_harness else None)
         store.limits.partitions = self._registry.partitions
         self.broker = open_notifier(self.settings, store=store, clock=options.clock, random=options.random)
         self.services = services = create_services(
@@ -345,7 +347,9 @@ class RuntimeSession:
             metrics=self._metering,
         )
         self.worker = build_worker(services, executor, options)
-        self.idle = IdleCheck(self.worker, writer=self._writer, resolver=self._resolver)
+        self.idle = IdleCheck(
+            self.worker, writer=self._writer, resolver=self._resolver, expects_io=self._options.has_harness
+        )
         self._closing.push_async_callback(self.counts.close)
         self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
         await self.worker.start()

@@ -21,6 +21,12 @@ BUSY_SECONDS = 5.0
 The limit is higher because such a handler is probably computing.
 """
 
+IO_SECONDS = 5.0
+"""The replacement for `STALLED_SECONDS` in an application's tests, whose handlers do I/O.
+
+It applies to each attempt until that attempt has exceeded it once.
+"""
+
 POLL_INTERVAL = 0.0005
 MAX_POLL_SECONDS = 0.001
 """The maximum time that a single poll counts toward the two limits above.
@@ -38,13 +44,18 @@ One is not enough, because a task may be about to wake another task.
 class IdleCheck:
     """A check for claims, attempts, and writes that are in flight."""
 
-    def __init__(self, worker: Worker, *, writer: GroupCommitWriter, resolver: DependencyResolver) -> None:
+    def __init__(
+        self, worker: Worker, *, writer: GroupCommitWriter, resolver: DependencyResolver, expects_io: bool
+    ) -> None:
         self._store = worker.services.store
         self._writer = writer
         self._resolver = resolver
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._is_dirty = False
+        self._expects_io = expects_io
+        self._stalled: set[RunningAttempt] = set()
+        """The running attempts that have exceeded `IO_SECONDS`."""
 
     def mark_dirty(self) -> None:
         """Make the next `wait` check for due work.
@@ -81,6 +92,8 @@ class IdleCheck:
                 stalled += min(self._loop.time() - started_at, MAX_POLL_SECONDS)
             else:
                 idle_iterations += 1
+                if stalled >= IO_SECONDS:
+                    self._stalled = set(self._worker.executor.running.values())
 
     def _is_active(self) -> bool:
         worker = self._worker
@@ -95,7 +108,13 @@ class IdleCheck:
 
     def _stall_timeout(self) -> float:
         running = self._worker.executor.running.values()
-        return BUSY_SECONDS if any(map(_is_computing, running)) else STALLED_SECONDS
+        if any(map(_is_computing, running)):
+            return BUSY_SECONDS
+        return IO_SECONDS if any(map(self._may_await_io, running)) else STALLED_SECONDS
+
+    def _may_await_io(self, attempt: RunningAttempt) -> bool:
+        supervisor = attempt.supervisor
+        return self._expects_io and attempt not in self._stalled and not (supervisor and supervisor.is_waiting)
 
 
 def _is_computing(attempt: RunningAttempt) -> bool:

@@ -1,13 +1,23 @@
 """A test runtime driven by a virtual clock."""
 
+# The harness reconfigures a runtime, which applications must not do.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
+from uuid import uuid4
 
+from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._runtime import Runtime
 from actorjobs._support.clock import VirtualClock
 from actorjobs.config import EMBEDDED
+from actorjobs.errors import InvalidOption
 
 __all__ = ["JobHarness"]
 
@@ -17,6 +27,9 @@ class JobHarness:
 
     Use it as an async context manager. In pytest, the `job_harness` fixture creates one
     with a temporary SQLite database.
+
+    The harness creates the store's tables if they are missing. It uses a new namespace
+    and no broker, regardless of the environment, so tests can share a database.
 
     Attributes:
         clock: The `VirtualClock` that drives the runtime.
@@ -31,34 +44,61 @@ class JobHarness:
         ```
     """
 
-    def __init__(self, *jobs: Any, store: str, **options: Any) -> None:
+    def __init__(self, *jobs: Any, store: str, namespace: str | None = None, **options: Any) -> None:
         """Create a harness without opening its runtime.
 
         Args:
-            *jobs: The jobs to register, in any form that `Runtime` accepts.
-            store: The database URL.
-            **options: Other `Runtime` arguments, except `clock`. `broker` defaults to
-                `"embedded"`, regardless of the environment.
+            *jobs: Your application's `Runtime`, whose configuration is restored when the
+                harness exits. Or the jobs for a new one, in any form that it accepts.
+            store: The database URL. For `tx=` and `complete_in`, this must be the
+                database that your sessions use.
+            namespace: The namespace. Defaults to a random name.
+            **options: Other `Runtime` arguments, except `clock` and `broker`. With your
+                own runtime, only `context` can be replaced.
 
         Raises:
             InvalidOption: An argument is invalid.
         """
         self.clock = VirtualClock()
-        options.setdefault("broker", EMBEDDED)
-        self.runtime = Runtime(store=store, jobs=jobs, clock=self.clock, **options)
+        context = options.pop("context", None)
+        settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
+        if not any(isinstance(job, Runtime) for job in jobs):
+            self.runtime = Runtime(store=store, jobs=jobs, **options)
+        elif len(jobs) > 1 or options:
+            raise InvalidOption(
+                "Expected a runtime alone, with at most store=, namespace=, and context=, got more arguments. "
+                "Pass other jobs and options to the runtime itself."
+            )
+        else:
+            self.runtime = jobs[0]
+        self._configure = partial(self.runtime._in_harness, self.clock, context, **settings)
+        self._committed = _CommittedRuns()
+        self._closing = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        await self.runtime.open()
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._configure())
+            await stack.enter_async_context(self.runtime)
+            self.runtime._session.services.events.subscribe(self._committed)
+            self._closing = stack.pop_all()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.runtime.close()
+        await self._closing.aclose()
 
     async def drain(self) -> None:
-        """Perform all due runs and the runs they dispatch, without advancing time."""
-        await self.clock.settle()
+        """Perform all due runs and the runs they dispatch, without advancing time.
+
+        A handler that awaits anything other than a durable operation gets five real
+        seconds to finish. After that, it is assumed to be waiting for the test.
+
+        Raises:
+            InvalidOption: A session has committed a dispatch, but only to a savepoint of
+                an enclosing transaction, so the run cannot be performed.
+        """
+        await self.advance()
 
     async def advance(
         self, seconds: float = 0.0, *, minutes: float = 0.0, hours: float = 0.0, days: float = 0.0
@@ -74,6 +114,32 @@ class JobHarness:
             days: The number of days to advance.
 
         Raises:
-            InvalidOption: The total is negative or longer than 10 years.
+            InvalidOption: The total is negative or longer than 10 years, or a run cannot
+                be performed. See `drain`.
         """
+        await asyncio.sleep(0)  # Commits are reported with the next iteration of the event loop.
+        run_ids = self._committed.take()
+        if run_ids and len(await self.runtime.store.runs.states(run_ids)) < len(run_ids):
+            raise InvalidOption(
+                "A session committed a dispatch, but the run is not in the database. The session is probably bound to "
+                "a transaction that the test rolls back, which the harness's connections cannot see. Let the session "
+                "commit for real, or use the recorded_jobs fixture or InlineDispatcher instead of the harness."
+            )
         await self.clock.advance(seconds, minutes=minutes, hours=hours, days=days)
+        self._committed.take()  # Retention may already have deleted the runs that handlers dispatched.
+
+
+class _CommittedRuns(Subscriber):
+    """The runs that an application's sessions have dispatched and committed."""
+
+    def __init__(self) -> None:
+        self._ids: set[str] = set()
+
+    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
+        if in_tx:
+            self._ids.update(result.run_id for _, result in dispatches)
+
+    def take(self) -> list[str]:
+        ids = list(self._ids)
+        self._ids.clear()
+        return ids

@@ -18,6 +18,9 @@ from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._support.annotations import get_signature, resolve_alias
 from actorjobs.errors import InvalidOption
 
+HAS_INJECTION: Final = "__actorjobs_inject__"
+"""The attribute that marks a function that `inject` has wrapped."""
+
 _CONTEXT_ANNOTATION: Final = re.compile(r"""["']?(\w+\.)*(?P<kind>Job|Durable)Context(\[.*)?["']?""")
 _SIGNATURE_HINT: Final = (
     "A handler takes either one Pydantic model, as in (payload), (payload, ctx), or (ctx, payload), "
@@ -54,6 +57,7 @@ def read_signature(function: Any, local_names: Mapping[str, Any]) -> FunctionSig
     _check_function(function)
     signature = get_signature(function)
     parameters = [_resolve_parameter(parameter, function, local_names) for parameter in signature.parameters.values()]
+    _check_injection(function, parameters)
     models = [parameter for parameter in parameters if is_payload(parameter.annotation)]
     if models:
         return _read_payload(parameters, models[0], _resolve_result(signature, function, local_names))
@@ -81,7 +85,7 @@ def takes_durable_context(method: Any, local_names: Mapping[str, Any]) -> bool:
     for parameter in get_signature(method).parameters.values():
         annotation = parameter.annotation
         with suppress(Exception):  # The annotations of `perform` are optional, and may not resolve at runtime.
-            annotation = resolve(annotation, inspect.unwrap(method).__globals__, local_names)
+            annotation = resolve(annotation, get_globals(method), local_names)
         if _context_class(annotation) is DurableContext:
             return True
     return False
@@ -100,6 +104,12 @@ def resolve(annotation: Any, module: Mapping[str, Any], local_names: Mapping[str
     """Resolve a possibly quoted annotation, raising `NameError` for undefined names."""
     holder = types.SimpleNamespace(__annotations__={"value": annotation})
     return resolve_alias(get_type_hints(holder, dict(module), dict(local_names), include_extras=True)["value"])
+
+
+def get_globals(function: Any) -> Mapping[str, Any]:
+    """Return the names that a function's annotations use, even if it is decorated."""
+    names: Mapping[str, Any] = getattr(inspect.unwrap(function), "__globals__", {})
+    return names
 
 
 def unknown_type_error(subject: str, error: NameError) -> InvalidOption:
@@ -123,6 +133,21 @@ def _check_function(function: Any) -> None:
         raise InvalidOption("A handler must return a single result and cannot be a generator. Remove the yield.")
 
 
+def _check_injection(function: Any, parameters: list[Parameter]) -> None:
+    for parameter in parameters:
+        markers = (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
+        if any(type(marker).__name__ in ("Depends", "Security", "Dependant") for marker in markers):
+            raise InvalidOption(
+                f"Parameter {parameter.name!r} is a dependency, but nothing injects it. "
+                "Add @aj.inject(...) below @aj.job, with an injector such as the FastAPI integration's Dependencies()."
+            )
+        if hasattr(function, HAS_INJECTION) and _context_class(parameter.annotation) is DurableContext:
+            raise InvalidOption(
+                "A durable handler cannot have injected parameters, because a suspension would roll back the writes "
+                "of recorded steps. Move @aj.inject and the parameters to the functions that you pass to ctx.step()."
+            )
+
+
 def _resolve_parameter(parameter: Parameter, function: Any, local_names: Mapping[str, Any]) -> Parameter:
     if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
         raise InvalidOption(
@@ -133,7 +158,7 @@ def _resolve_parameter(parameter: Parameter, function: Any, local_names: Mapping
         advice = "A method cannot be a job." if parameter.name in ("self", "cls") else "Add its type."
         raise InvalidOption(f"Parameter {parameter.name!r} has no annotation. {advice}")
     try:
-        return parameter.replace(annotation=resolve(parameter.annotation, function.__globals__, local_names))
+        return parameter.replace(annotation=resolve(parameter.annotation, get_globals(function), local_names))
     except NameError as error:
         # The type of `ctx.app` is often imported under `if TYPE_CHECKING:` and is not needed at runtime.
         if is_context(parameter.annotation):
@@ -145,7 +170,7 @@ def _resolve_result(signature: inspect.Signature, function: Any, local_names: Ma
     if signature.return_annotation is inspect.Signature.empty:
         return Any
     try:
-        result = resolve(signature.return_annotation, function.__globals__, local_names)
+        result = resolve(signature.return_annotation, get_globals(function), local_names)
     except NameError as error:
         raise unknown_type_error("the result", error) from None
     return types.NoneType if result in (None, NoReturn, Never) else result

@@ -336,6 +336,10 @@ class Journal:
             return True
         return self.threads > 0 if self.is_async else self.scheduler.runnable > 0
 
+    @property
+    def is_waiting(self) -> bool:
+        return not self.scheduler.runnable
+
     def redact(self, error: ErrorInfo) -> ErrorInfo:
         """Redact the secrets of the payload, step results, and messages from an error."""
         options = self.options

@@ -1,0 +1,79 @@
+"""`JobHarness` with an application's own runtime, database, and I/O."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from fastapi import FastAPI
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import actorjobs as aj
+from actorjobs._worker import idle
+from actorjobs.integrations.fastapi import lifespan
+from actorjobs.testing.harness import JobHarness
+
+
+@aj.job("harness:echo")
+async def echo(number: int) -> int:
+    return number
+
+
+async def test_application_runtime_is_borrowed_and_restored(sqlite_url: str) -> None:
+    runtime = aj.Runtime(jobs=[echo], store="postgresql://production/shop", broker="amqp://production/")
+    settings = runtime.settings
+    for _ in range(2):
+        async with JobHarness(runtime, store=sqlite_url) as harness, lifespan(runtime)(FastAPI()):
+            handle = await echo.options(delay=60).dispatch(1)
+            await harness.advance(minutes=1)
+            assert [(run.id, run.result) for run in await runtime.runs.list()] == [(handle.id, 1)]
+    assert (runtime.is_open, runtime.settings) == (False, settings)
+
+
+async def test_runtime_must_be_alone_and_closed(sqlite_url: str) -> None:
+    runtime = aj.Runtime(jobs=[echo], store=sqlite_url)
+    with pytest.raises(aj.InvalidOption, match="Expected a runtime alone"):
+        JobHarness(runtime, store=sqlite_url, queues={"default": 1})
+    async with runtime.client():
+        with pytest.raises(aj.InvalidOption, match="already open"):
+            await JobHarness(runtime, store=sqlite_url).__aenter__()
+
+
+async def test_drain_waits_for_io(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle, "IO_SECONDS", 600)
+
+    @aj.job("harness:slow")
+    async def slow() -> None:
+        await asyncio.sleep(10 * idle.STALLED_SECONDS)
+
+    async with JobHarness(slow, store=sqlite_url) as harness:
+        handle = await slow.dispatch()
+        await harness.drain()
+        assert (await handle.run()).state is aj.RunState.SUCCEEDED
+
+
+async def test_handler_that_hangs_is_awaited_only_once(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    @aj.job("harness:hang", timeout=60, retries=0)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(idle, "IO_SECONDS", 0.1)
+    async with JobHarness(hang, store=sqlite_url) as harness:
+        handle = await hang.dispatch()
+        await harness.drain()
+        monkeypatch.setattr(idle, "IO_SECONDS", 600)
+        await harness.advance(minutes=1)
+        assert (await handle.run()).errors[0].name == "AttemptTimedOut"
+
+
+async def test_dispatch_in_a_rollback_fixture_is_reported(postgres_url: str) -> None:
+    async with (
+        JobHarness(echo, store=postgres_url) as harness,
+        harness.runtime.store.engine.connect() as connection,
+        connection.begin(),
+        AsyncSession(connection, join_transaction_mode="create_savepoint") as session,
+    ):
+        await echo.options(tx=session).dispatch(1)
+        await session.commit()
+        with pytest.raises(aj.InvalidOption, match="bound to a transaction that the test rolls back"):
+            await harness.drain()
