@@ -116,10 +116,9 @@ class StoreContext:
 
     def fetch_attempt_rows(self, connection: Connection, run: Row) -> Sequence[Row]:
         """Return the finished attempts of a run in order, as rows of `attempts`."""
-        if is_first_success(run):
-            return [first_success_row(run)]
         query = select(attempts).where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
-        return self.fetch_all(connection, query)
+        rows = self.fetch_all(connection, query)
+        return [first_success_row(run)] if not rows and is_first_success(run) else rows
 
     def fetch_run_row(self, connection: Connection, run_id: str, *, lock: bool = False) -> Row:
         """Fetch the row of a run.

@@ -143,5 +143,5 @@ async def test_few_succeeded_runs_are_found_behind_a_backlog(store: Store, monke
     monkeypatch.setattr(pages, "SCAN_SECONDS", 0.0)
     succeeded = await brought_to(store, RunState.SUCCEEDED)
     await store.dispatches.insert([envelope() for _ in range(20)])
-    page = await store.runs.list(RunFilter(state=(RunState.SUCCEEDED,)), limit=2)
+    page = await store.runs.list(RunFilter(state=(RunState.SUCCEEDED,)), limit=2, cursor=None)
     assert ([run.id for run in page], page.cursor) == ([succeeded.id], None)

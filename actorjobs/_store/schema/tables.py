@@ -96,10 +96,11 @@ LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
 ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
 IN_BATCH_SQL = "batch IS NOT NULL"
 
-FIRST_SUCCESS_SQL = "({attempt} = 1 AND {state} = 'succeeded')"
-"""The condition that an attempt is recorded in the run's own row.
+IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL)"
+"""The condition that the settlement `{0}` is recorded in the run's own row.
 
-Most runs succeed at once, and the row of a succeeded run never changes its attempt.
+Most runs succeed at once, and the row of a succeeded run never changes its attempt. A
+success has an error if its result was rejected.
 """
 
 RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2"
@@ -187,7 +188,7 @@ runs = Table(
     Column("continued_at", UtcDateTime),
     Column("reason", LongText),
     Column("error_group", ShortText(16)),
-    # These three are set only by a first success, which has no row in `attempts`.
+    # These three describe an attempt that has no row in `attempts`. See `IN_RUN_ROW_SQL`.
     Column("actor", ShortText(160)),
     Column("span_id", SpanId),
     Column("trace_id", TraceId),

@@ -253,8 +253,13 @@ NO_FIRST_SUCCESS: Mapping[str, None] = dict.fromkeys(("actor", "span_id", "trace
 
 
 def is_first_success(row: Row) -> bool:
-    """Evaluate `FIRST_SUCCESS_SQL` for a run's row or a `settled_row`."""
+    """Check whether a run's row or a `settled_row` shows a first attempt that succeeded."""
     return bool(row["attempt"] == 1 and row["state"] == "succeeded")
+
+
+def needs_attempt_row(settled: Row) -> bool:
+    """Evaluate the negation of `IN_RUN_ROW_SQL` for a `settled_row`."""
+    return not is_first_success(settled) or settled["error"] is not None
 
 
 def first_success_row(run: Row) -> Row:

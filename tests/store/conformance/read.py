@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from actorjobs._jobs import job
 from actorjobs._model.run import After, ErrorInfo, HistoryEntry, Outcome, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import RunCounts
@@ -79,9 +80,12 @@ class Reading(StoreFixtures):
         assert await store.runs.get(run.id) == run
 
     async def test_waiting_run_is_read_with_one_statement(self, store: Store) -> None:
+        async def handler() -> None: ...
+
         [first] = await accepted(store, envelope())
         ids = [first, *await accepted(store, envelope(after=(After(id=first),)), envelope(tenant="acme"))]
         await store.queues.set(QUEUE, is_paused=True)
+        store.scripts.definitions = {JOB: job(JOB)(handler).definition}  # Otherwise, the workers' metadata is read too.
         for call in (store.runs.get(ids[1]), store.runs.get_each(ids), store.runs.waiting(QUEUE, 10)):
             with statements() as executed:
                 await call

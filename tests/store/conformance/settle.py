@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import select
 
 from actorjobs._model.claims import Claim
-from actorjobs._model.lifecycle import POISON_THRESHOLD, RESCUE_BACKOFF_SECONDS
+from actorjobs._model.lifecycle import POISON_THRESHOLD, RESCUE_BACKOFF_SECONDS, RESULT_REJECTED
 from actorjobs._model.run import Attempt, ErrorInfo, Outcome, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import attempts
@@ -213,6 +213,17 @@ class Settling(StoreFixtures):
         query = select(attempts.c.run_id).where(attempts.c.run_id.in_([first.run_id, retried.run_id]))
         stored = await store.attempts._context.database.read(lambda connection: connection.execute(query).all())
         assert stored == [(retried.run_id,)] * 2
+
+    @pytest.mark.core
+    async def test_first_success_keeps_the_error_of_a_rejected_result(self, store: Store) -> None:
+        claim = await taken(store)
+        error = ErrorInfo(name="ResultInvalid", message="The result is too large.", stack="")
+        success = ending(claim, error=error, actor="emails[3]")
+        await settle(store, replace(success, decision=replace(success.decision, reason=RESULT_REJECTED)))
+        run = await store.runs.get(claim.run_id)
+        [attempt] = await store.runs.attempts(run.id)
+        assert (run.state, [error.name for error in run.errors]) == (RunState.SUCCEEDED, ["ResultInvalid"])
+        assert (attempt.error, attempt.actor) == (run.errors[0], "emails[3]")
 
     # Fencing
 

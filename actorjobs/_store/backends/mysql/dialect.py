@@ -34,7 +34,7 @@ from actorjobs._store.sql.new_rows import NewRun, add_timestamps, bind_types, bu
 from actorjobs._store.sql.rows import (
     NO_FIRST_SUCCESS,
     Row,
-    is_first_success,
+    needs_attempt_row,
     pack_row,
     settled_row,
     waiting_row_to_claim,
@@ -193,7 +193,7 @@ class MysqlDialect(Dialect):
                 for row in chunk
                 if _complete_settlement(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)
             ]
-            ended = [row for row in settled if not is_first_success(row)]
+            ended = [row for row in settled if needs_attempt_row(row)]
             if ended:
                 packed = [pack_row(attempts, row.copy(), to_digits) for row in ended]
                 values = tuple(row[name] for row in packed for name in _ATTEMPT_FIELDS)

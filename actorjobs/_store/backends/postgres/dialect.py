@@ -40,8 +40,8 @@ from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
-    FIRST_SUCCESS_SQL,
     FRESH_SECONDS,
+    IN_RUN_ROW_SQL,
     KEEPS_REASON_SQL,
     RESPONSIVE_SQL,
     STARTED_DIGEST,
@@ -311,7 +311,7 @@ FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
 WHERE NOT {_IS_PAUSED}
 """
 
-_IS_FIRST_SUCCESS = FIRST_SUCCESS_SQL.format(attempt="l.attempt", state="l.state")
+_IS_IN_RUN_ROW = IN_RUN_ROW_SQL.format("l")
 
 # Rows are found and locked by ID alone. With more conditions, the planner picks another
 # index until the table has statistics. The fencing token is checked on the locked rows,
@@ -337,9 +337,9 @@ settled AS (
     result = {_INLINE_OR_LARGE.format(row="l", column="result")},
     failures = l.failures, lost_attempts = l.lost_attempts, error_group = l.error_group,
     reason = CASE WHEN l.is_canceled OR {KEEPS_REASON_SQL.format(state="l.state")} THEN u.reason ELSE l.reason END,
-    actor = CASE WHEN {_IS_FIRST_SUCCESS} THEN l.actor END,
-    span_id = CASE WHEN {_IS_FIRST_SUCCESS} THEN {_from_text("l", "span_id", attempts)} END,
-    trace_id = CASE WHEN {_IS_FIRST_SUCCESS} THEN {_from_text("l", "trace_id", attempts)} END,
+    actor = CASE WHEN {_IS_IN_RUN_ROW} THEN l.actor END,
+    span_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "span_id", attempts)} END,
+    trace_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "trace_id", attempts)} END,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
@@ -357,7 +357,7 @@ ended AS (
   INSERT INTO actorjobs_attempts
     (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id)
   SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled
-  WHERE NOT {FIRST_SUCCESS_SQL.format(attempt="attempt", state="state")})
+  WHERE NOT {IN_RUN_ROW_SQL.format("settled")})
 SELECT {_ID_TEXT}, attempt, owner, state FROM settled
 """
 

@@ -40,7 +40,7 @@ from actorjobs._store.sql.rows import (
     STEP_COLUMNS,
     UPSERT_STEP_SQL,
     Row,
-    is_first_success,
+    needs_attempt_row,
     pack_row,
     settled_row,
     waiting_row_to_claim,
@@ -237,7 +237,7 @@ class SqliteDialect(Dialect):
                 "delay": _seconds_to_micros(row["delay"]),
                 "started_after": _seconds_to_micros(row["started_after"]),
             }
-            if not is_first_success(row):
+            if needs_attempt_row(row):
                 cursor.execute(_END_ATTEMPT, row)
                 row |= NO_FIRST_SUCCESS
             if not _changes_row(cursor, _SETTLE, row):
