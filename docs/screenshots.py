@@ -38,8 +38,8 @@ def main() -> None:
         phone.goto(url)
         capture(phone, "dashboard-phone", url)
         browser.close()
-        shop.terminate()
-        shop.wait(20)
+        shop.kill()  # A graceful shutdown would wait for the long-running imports.
+        shop.wait()
 
 
 def capture(page: Page, name: str, url: str) -> None:
