@@ -467,7 +467,7 @@ class Envelope(BaseModel):
         tags: Labels for searching and filtering.
         meta: Application metadata, as a JSON object.
         script: The current import path of the handler, as `module:qualname`. It is
-            `None` if neither this process nor a recent worker has registered the job.
+            `None` if neither this process nor any worker has ever registered the job.
         partition_key: The run's partition, derived from the job's limits on acceptance.
     """
 

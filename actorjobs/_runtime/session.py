@@ -312,6 +312,7 @@ class RuntimeSession:
         for name, reason in startup_errors.items():
             logger.error("Skipping %s: %s", name, reason)
         services = self.services
+        await self.store.workers.save_scripts()
         isolated_runner = self._new_isolated_runner()
         if self._options.app is not None:
             context = AppContext(self._options.app)

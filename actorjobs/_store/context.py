@@ -62,7 +62,7 @@ class StoreContext:
         """See `Dialect.add_runs`."""
         self.partitions = Partitions({}, {})
         """The limits that this process applies."""
-        self.scripts = ScriptResolver(namespace)
+        self.scripts = ScriptResolver(namespace, self.dialect)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
 

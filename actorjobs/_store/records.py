@@ -30,7 +30,6 @@ class WorkerMetadata:
         version: The worker's version of actorjobs.
         connections: The maximum number of database connections that the worker opens.
         secret_fields: The payload and result fields to redact, by job.
-        scripts: The import path of the handler, by job.
         titles: The display title for runs, by job.
         display_fields: The payload fields that identify a run in lists, by job.
         limits: The declared limits by key, in the format of `Rule.to_json`.
@@ -50,7 +49,6 @@ class WorkerMetadata:
     version: str | None = None
     connections: int = 0
     secret_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
-    scripts: Mapping[str, str] = field(default_factory=dict[str, str])
     titles: Mapping[str, str] = field(default_factory=dict[str, str])
     display_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])

@@ -129,7 +129,6 @@ def build_worker_metadata(
         version=installed_version(),
         connections=services.store.busy_connections,
         secret_fields={name: sorted(job.hidden_fields) for name, job in registry.jobs.items() if job.hidden_fields},
-        scripts={name: job.script for name, job in registry.jobs.items() if job.script},
         titles={name: job.title for name, job in registry.jobs.items() if job.title},
         display_fields={name: job.display_fields for name, job in registry.jobs.items() if job.display_fields},
         limits={key: rule.to_json() for key, rule in registry.partitions.declared.items()},

@@ -44,15 +44,17 @@ async def test_a_result_is_recorded_with_its_attempt(make_runtime: MakeRuntime) 
     assert str(run.script).endswith("add")
 
 
-async def test_client_without_the_job_gets_its_script_from_a_worker(sqlite_url: str) -> None:
-    @aj.job("test:elsewhere")
-    async def elsewhere() -> None: ...
+async def test_client_without_the_job_gets_its_script_from_the_latest_worker(every_url: str) -> None:
+    async def original() -> None: ...
 
-    async with aj.Runtime(store=sqlite_url, jobs=[elsewhere]):
-        handle = await elsewhere.dispatch()
-        await handle.result(timeout=60)
-        async with aj.Runtime(store=sqlite_url).client() as client:
-            assert (await client.runs.get(handle.id)).script == f"{__name__}:{elsewhere.__qualname__}"
+    async def renamed() -> None: ...
+
+    for handler in (original, renamed):
+        elsewhere = aj.job("test:elsewhere")(handler)
+        async with aj.Runtime(store=every_url, jobs=[elsewhere]):
+            handle = await elsewhere.dispatch()
+        async with aj.Runtime(store=every_url).client() as client:
+            assert (await client.runs.get(handle.id)).script == f"{__name__}:{handler.__qualname__}"
 
 
 async def test_failures_are_retried_until_attempts_are_exhausted(make_runtime: MakeRuntime) -> None:

@@ -72,6 +72,11 @@ class Workers(Repository):
         )
         return now
 
+    @writes
+    def save_scripts(self, connection: Connection) -> None:
+        """Save the import paths of this process's handlers, for clients without the jobs."""
+        self._context.scripts.save(connection)
+
     async def heartbeat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
         """Renew the lease and count the older active workers, up to `MAX_LEADERS`.
 

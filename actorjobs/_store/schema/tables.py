@@ -462,6 +462,15 @@ Two columns duplicate parts of `metadata` for queries. `schedules` is the schedu
 digest, and `queues` has the queue names, each surrounded by spaces.
 """
 
+jobs = Table(
+    "actorjobs_jobs",
+    metadata,
+    Column("namespace", ShortText(64), primary_key=True),
+    Column("name", ShortText(128), primary_key=True),
+    Column("script", LongText, nullable=False),
+)
+"""The import path of each job's handler, according to the worker that started last."""
+
 queues = Table(
     "actorjobs_queues",
     metadata,
