@@ -12,7 +12,7 @@ from sqlalchemy.engine import Engine
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.search import pagination as pages
-from tests.store.conformance.support import brought_to, envelope
+from tests.store.conformance.support import accepted, brought_to, end, envelope, run_id, take
 from tests.store.databases import Stores
 
 
@@ -145,3 +145,26 @@ async def test_few_succeeded_runs_are_found_behind_a_backlog(store: Store, monke
     await store.dispatches.insert([envelope() for _ in range(20)])
     page = await store.runs.list(RunFilter(state=(RunState.SUCCEEDED,)), limit=2, cursor=None)
     assert ([run.id for run in page], page.cursor) == ([succeeded.id], None)
+
+
+@pytest.mark.parametrize("oldest_first", [False, True])
+async def test_scan_skips_a_backlog_in_front_of_succeeded_runs(
+    store: Store, monkeypatch: pytest.MonkeyPatch, oldest_first: bool
+) -> None:
+    for name, value in {"SCAN_SECONDS": 0.0, "FEW": 1, "FIRST_WINDOW": 5}.items():
+        monkeypatch.setattr(pages, name, value)
+    await store.dispatches.insert([envelope() for _ in range(20)])
+    ids = [(await brought_to(store, RunState.SUCCEEDED)).id for _ in range(3)]
+    await store.dispatches.insert([envelope() for _ in range(20)])
+    where = RunFilter(state=(RunState.SUCCEEDED,))
+    # Without time, each page is a single window.
+    first = await store.runs.list(where, limit=3, cursor=None, oldest_first=oldest_first)
+    second = await store.runs.list(where, limit=3, cursor=first.cursor, oldest_first=oldest_first)
+    assert [run.id for run in second] == sorted(ids, reverse=not oldest_first)
+
+
+async def test_succeeded_runs_are_counted_inside_and_outside_batches(store: Store) -> None:
+    await brought_to(store, RunState.SUCCEEDED)
+    await accepted(store, envelope(batch=await store.batches.open(run_id(), "import")))
+    await end(store, (await take(store))[0])
+    assert (await store.runs.count_by_state(RunFilter()))[RunState.SUCCEEDED] == 2

@@ -129,8 +129,8 @@ class RunStore(Repository):
             # Use one statement, because a run could change state between two
             # statements.
             query = union_all(*(count_query.where(*part) for part in _split_by_index(where)))
-            by_state = {row[0]: row[1] for row in connection.execute(query)}
-            return {state: by_state.get(state.value, 0) for state in RunState}
+            rows = connection.execute(query).all()  # A state may be spread over several indexes.
+            return {state: sum(row[1] for row in rows if row[0] == state) for state in RunState}
 
         try:
             return await self._context.requests.read(work)

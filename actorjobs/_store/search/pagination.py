@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar
+from uuid import UUID
 
 from sqlalchemy import ColumnElement, Connection, Select, and_, false, func, select, true, union_all
 
@@ -41,6 +42,8 @@ FIRST_INDEXED_WINDOW = 1_000
 SCAN_SECONDS = 1.0
 """The default time after which a scan returns a partial page."""
 FEW = 5_000
+MAX_PROBED = 200_000
+"""The number of index entries that a scan may read once, to skip a range without matches."""
 ID_BATCH_SIZE = 500
 
 COUNTED_COLUMNS = ("state", "queue", "job", "tenant")
@@ -132,6 +135,7 @@ class Scan:
         size = FIRST_WINDOW if not self._index_conditions() else FIRST_INDEXED_WINDOW
         timeout = SCAN_SECONDS if seconds is None else seconds
         few_ids = await self._load_few_ids()
+        may_skip = self._where == RunFilter(state=self._where.state) and bool(self._state_indexes())
         while True:
             window_started = time.monotonic()
             try:
@@ -149,12 +153,15 @@ class Scan:
                 size = max(size // 2, 1)
                 continue
             keep(results)
-            now = time.monotonic()
-            time_left = timeout - (now - started)
+            window_seconds = time.monotonic() - window_started
+            if may_skip and cursor is not None and not results:
+                may_skip = False
+                cursor = await self._skip_other_states(cursor)
+            time_left = timeout - (time.monotonic() - started)
             if cursor is None or remaining() <= 0 or time_left <= 0:
                 return cursor
             # Size the next window to fit in the remaining time.
-            affordable_size = int(size * time_left / max(now - window_started, 1e-6))
+            affordable_size = int(size * time_left / max(window_seconds, 1e-6))
             size = max(1, min(2 * size, MAX_WINDOW, affordable_size))
 
     async def _read_window(
@@ -227,14 +234,14 @@ class Scan:
             return true()
         return runs.c.id > run_id if self._oldest_first else runs.c.id < run_id
 
-    async def _load_few_ids(self) -> Sequence[str] | None:
-        """Return the IDs of all runs that may be in the filter's states.
+    def _state_indexes(self) -> Sequence[ColumnElement[Any]]:
+        """Return conditions that select the filter's states from indexes without ID order.
 
-        Return `None` if there are too many, or if this shortcut does not apply.
+        The result is empty if the windows come from an index anyway.
         """
         states = self._where.state
         if states is None or self._index_conditions():
-            return None
+            return ()
         conditions: list[Any] = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
         conditions += [as_indexed(WAITING_SQL)] if WAITING.intersection(states) else []
         for state in TERMINAL.intersection(states):
@@ -243,11 +250,40 @@ class Scan:
         scope = [runs.c.namespace == self._context.namespace]
         if self._where.queue is not None and TERMINAL.isdisjoint(states):  # The other indexes lack the queue.
             scope.append(runs.c.queue == self._where.queue)
+        return [and_(*scope, condition) for condition in conditions]
+
+    async def _skip_other_states(self, cursor: str) -> str | None:
+        """Move the cursor up to the next run in the filter's states, such as past a backlog.
+
+        Return it unchanged if there are too many such runs, or `None` if there are none.
+        """
+        first_id = min_id if self._oldest_first else max_id
+        # With a condition on the ID inside the subquery, the planner would scan the primary key.
+        samples = [select(runs.c.id).where(index).limit(MAX_PROBED).subquery() for index in self._state_indexes()]
+        query = union_all(*(select(first_id(sample.c.id), func.count()) for sample in samples))
+        rows = await self._context.requests.read(lambda connection: connection.execute(query).all())
+        if any(count == MAX_PROBED for _, count in rows):
+            return cursor
+        numbers = [UUID(run_id).int for run_id, count in rows if count]
+        if not numbers:
+            return None
+        if self._oldest_first:
+            return str(UUID(int=max(min(numbers) - 1, UUID(cursor).int)))
+        return str(UUID(int=min(max(numbers) + 1, UUID(cursor).int)))
+
+    async def _load_few_ids(self) -> Sequence[str] | None:
+        """Return the IDs of all runs that may be in the filter's states.
+
+        Return `None` if there are too many, or if this shortcut does not apply.
+        """
+        conditions = self._state_indexes()
+        if not conditions:
+            return None
 
         def work(connection: Connection) -> list[str]:
             ids: list[str] = []
             for condition in conditions:
-                query = select(runs.c.id).where(*scope, condition).limit(FEW + 1)
+                query = select(runs.c.id).where(condition).limit(FEW + 1)
                 ids += connection.execute(query).scalars()
                 if len(ids) > FEW:
                     break
