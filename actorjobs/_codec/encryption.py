@@ -12,7 +12,7 @@ to another run cannot be decrypted there.
 from __future__ import annotations
 
 import os
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from binascii import a2b_base64, b2a_base64
 from contextlib import suppress
 from functools import lru_cache
@@ -160,7 +160,7 @@ class Keys:
 
 def _decode_key(key: object, number: int) -> bytes:
     with suppress(ValueError):
-        if isinstance(key, str) and len(secret := urlsafe_b64decode(key.strip())) == _KEY_BYTES:
+        if isinstance(key, str) and len(secret := b64decode(key.strip(), b"-_", validate=True)) == _KEY_BYTES:
             return secret
     raise InvalidOption(
         f"Expected encryption key {number} to be 32 bytes in base64. Generate a key with `actorjobs keys new`."

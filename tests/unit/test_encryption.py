@@ -51,7 +51,9 @@ def test_tampered_value_is_not_decrypted() -> None:
         assert keys.decrypt(changed, RUN) is None
 
 
-@pytest.mark.parametrize("invalid_key", ["", "correct horse", OLD[:-5], OLD[:-1] + "AAAAA", b"x" * 32, [OLD], None])
+@pytest.mark.parametrize(
+    "invalid_key", ["", "correct horse", f"{OLD},{NEW}", OLD[:-5], OLD[:-1] + "AAAAA", b"x" * 32, [OLD], None]
+)
 def test_invalid_key_is_rejected_without_being_shown(invalid_key: str) -> None:
     message = r"^Expected encryption key 2 to be 32 bytes in base64\. Generate a key with `actorjobs keys new`\.$"
     with pytest.raises(aj.InvalidOption, match=message):
