@@ -185,10 +185,10 @@ class StoreUnavailable(ActorJobsError):
 class TransactionRolledBack(ActorJobsError):
     """The database rolled back the transaction that was passed as `tx=`.
 
-    The cause is a deadlock or a conflict with a concurrent transaction. A commit also
-    raises this error if a failed dispatch has aborted the transaction, including a
-    Django transaction. None of the transaction's changes were saved, so retry it from
-    the beginning.
+    The cause is a deadlock or a conflict with a concurrent transaction. On PostgreSQL,
+    a commit also raises this error if a failed dispatch has aborted the transaction,
+    including a Django transaction. None of the transaction's changes were saved, so
+    retry it from the beginning.
     """
 
 

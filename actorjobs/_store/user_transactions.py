@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -121,7 +122,8 @@ class UserTransactions:
         except DBAPIError as error:
             self._verified_engines.pop(connection.engine, None)  # The schema may have been renamed.
             if not self._context.database.has_rolled_back(error):
-                event.listen(connection, "commit", _fail_if_aborted, once=True)
+                # SQLAlchemy ignores a function that it has registered before, even if that has already fired.
+                event.listen(connection, "commit", partial(_fail_if_aborted), once=True)
                 raise
             # Otherwise, the caller's commit would succeed without saving anything.
             connection.invalidate()

@@ -20,7 +20,7 @@ from actorjobs._store import Store
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.workflows import admission
-from actorjobs.errors import InvalidOption, TransactionRolledBack, ValueRejected
+from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack, ValueRejected
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores, create_database, drop_database
 from tests.support.waiting import until
@@ -232,8 +232,16 @@ async def test_wait_for_held_key_times_out_in_transaction(
     store = await stores.opened(postgres_url)
     async with store.engine.connect() as holder, store.engine.connect() as waiter:
         await store.dispatches.insert_all([envelope(idempotency_key="k")], holder)
-        with pytest.raises(TransactionRolledBack):
+        with pytest.raises(StoreUnavailable):
+            async with waiter.begin_nested():
+                await store.dispatches.insert_all([envelope(idempotency_key="k")], waiter)
+        [saved] = await store.dispatches.insert_all([envelope()], waiter)
+        await waiter.commit()
+        assert await store.runs.get(saved.run_id)
+        with pytest.raises(StoreUnavailable):
             await store.dispatches.insert_all([envelope(idempotency_key="k")], waiter)
+        with pytest.raises(TransactionRolledBack):
+            await waiter.commit()
 
 
 @pytest.mark.parametrize("size", [1, 2], ids=["fast path", "general path"])

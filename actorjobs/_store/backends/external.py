@@ -25,6 +25,7 @@ from actorjobs._store.sql.database import (
     OnError,
     OnNotification,
     TransactionHint,
+    aborted_error,
     unavailable_error,
     value_rejected,
 )
@@ -129,8 +130,14 @@ class ExternalDatabase:
         is_aborted = self._backend.is_aborted
         if is_aborted is None:
             return self.write_sync(lambda connection: work(connection, nullcontext))
+
+        def work_unless_aborted(connection: Connection) -> T:
+            if is_aborted(connection.connection.driver_connection):
+                raise aborted_error()
+            return work(connection, self._atomic)
+
         try:
-            return self._run_transaction(self._engine.connect, lambda connection: work(connection, self._atomic))
+            return self._run_transaction(self._engine.connect, work_unless_aborted)
         except BaseException:
             self._guard_commit(is_aborted)
             raise

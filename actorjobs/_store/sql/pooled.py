@@ -86,7 +86,6 @@ class PooledDatabase:
     """
 
     errors: ErrorCodes
-    _lock_timeout_ends_transaction = False
     _is_closed: Callable[[Any], bool] = methodcaller("is_closed")
     """Return whether the driver has seen the server close a connection."""
     _slow_callback: tuple[float, Callable[[], None]] | None = None
@@ -271,10 +270,7 @@ class PooledDatabase:
         return None
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
-        code = self.errors.code(error)
-        return code in self.errors.retryable or (
-            self._lock_timeout_ends_transaction and code in self.errors.lock_timeout
-        )
+        return self.errors.code(error) in self.errors.retryable
 
     def is_data_error(self, error: DBAPIError) -> bool:
         """Return whether a value caused the error, so that a retry would fail too."""

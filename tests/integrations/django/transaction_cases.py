@@ -138,6 +138,11 @@ class Failures(TransactionTestCase):
         assert [order.total for order in Order.objects.all()] == [2]
         callback.assert_not_called()
 
+    def test_next_dispatch_reports_the_aborted_transaction(self) -> None:
+        with pytest.raises(aj.TransactionRolledBack), transaction.atomic():
+            self.catch_failure()
+            double.dispatch_sync(1)
+
     def test_inner_block_that_catches_the_error_cannot_commit(self) -> None:
         with pytest.raises(InternalError), transaction.atomic(), transaction.atomic():
             self.catch_failure()

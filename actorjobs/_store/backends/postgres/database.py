@@ -186,7 +186,6 @@ class PostgresDatabase(PooledDatabase):
     """A pool of connections to one PostgreSQL database."""
 
     errors = ERRORS
-    _lock_timeout_ends_transaction = True
 
     def __init__(self, url: URL) -> None:
         driver_url, options, pool, listen = _driver_settings(url)
