@@ -15,7 +15,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from io import BufferedRandom, BufferedWriter, TextIOWrapper
 from typing import IO, Any, Final
@@ -148,6 +148,26 @@ def clear_exit_handlers() -> None:
     finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
 
 
+def capture_environment() -> dict[str, Any]:
+    """Return the variables and the working directory as JSON. Latin-1 preserves any bytes."""
+    directory = None
+    with suppress(OSError):  # The directory has been deleted.
+        directory = os.getcwdb().decode("latin-1")
+    variables = {name.decode("latin-1"): value.decode("latin-1") for name, value in os.environb.copy().items()}
+    return {"variables": variables, "directory": directory}
+
+
+def restore_environment(captured: Mapping[str, Any]) -> None:
+    """Adopt the result of `capture_environment`, as a spawned process would inherit it."""
+    os.environb.clear()
+    for name, value in captured["variables"].items():
+        with suppress(OSError, ValueError):  # A process can inherit a name that it cannot set.
+            os.environb[name.encode("latin-1")] = value.encode("latin-1")
+    if captured["directory"] is not None:
+        with suppress(OSError):
+            os.chdir(captured["directory"].encode("latin-1"))
+
+
 def reseed_numpy() -> None:
     """Reseed NumPy's global generator. Unlike `random`, it has no fork handler."""
     module = sys.modules.get("numpy.random")
@@ -156,16 +176,16 @@ def reseed_numpy() -> None:
 
 
 def reopen_files() -> None:
-    """Give this process its own offset in each file that it inherited for reading.
+    """Give this process its own offset and `flock` locks in the files that it inherited.
 
-    With a shared offset, concurrent readers would silently get each other's data.
-    Write-only files stay shared, so that writers do not overwrite each other.
+    With a shared offset, concurrent readers would silently get each other's data. Files
+    that are opened with mode `w` stay shared, or writers would overwrite each other.
     """
     for fd in _list_descriptors():
         with suppress(OSError):  # The file is not seekable, or its permissions have changed.
-            if _is_readable_file(fd):
+            flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND | os.O_SYNC)
+            if stat.S_ISREG(os.fstat(fd).st_mode) and flags & (os.O_ACCMODE | os.O_APPEND) != os.O_WRONLY:
                 offset = os.lseek(fd, 0, os.SEEK_CUR)
-                flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND | os.O_SYNC)
                 copy = os.open(f"/proc/self/fd/{fd}", flags)
                 os.lseek(copy, offset, os.SEEK_SET)
                 os.dup2(copy, fd, inheritable=os.get_inheritable(fd))

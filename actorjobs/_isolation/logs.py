@@ -41,16 +41,20 @@ class ForwardingHandler(logging.Handler):
 
 
 def forward_logs(send: Callable[[Mapping[str, Any]], bool]) -> None:
-    """Replace all logging handlers with one that sends records to the worker.
+    """Send the records that reach the root logger to the worker instead of their handlers.
 
     The worker has the application's handlers too, so keeping them here would emit each
-    record twice.
+    record twice. A logger that does not propagate keeps its handlers, whose filters may
+    depend on this process's context.
     """
     for target in logging.root.manager.loggerDict.values():
-        if isinstance(target, logging.Logger):
+        if isinstance(target, logging.Logger) and _reaches_root(target):
             target.handlers.clear()
-            target.propagate = True
     logging.root.handlers[:] = [ForwardingHandler(send)]
+
+
+def _reaches_root(target: logging.Logger) -> bool:
+    return target.parent is None or (target.propagate and _reaches_root(target.parent))
 
 
 def _to_json_value(value: object) -> object:

@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import contextlib
 import ctypes
+import fcntl
 import gc
 import logging
 import os
@@ -48,7 +49,11 @@ print("printed at import")
 ctypes.CDLL(None).puts(b"printed by C at import")
 logger = logging.getLogger("shop")
 logger.addHandler(logging.FileHandler("log"))
-logger.propagate = False
+audit_handler = logging.FileHandler("audit")
+audit_handler.addFilter(lambda _record: aj.current_context() is not None)  # This would raise in the worker.
+audit_logger = logging.getLogger("audit")
+audit_logger.addHandler(audit_handler)
+audit_logger.propagate = False
 earlier_runs: list[str] = []
 exec(os.environ.get("AT_IMPORT", ""))
 
@@ -72,6 +77,7 @@ def describe() -> dict[str, Any]:
         "product": numpy and float((numpy.ones((300, 300)) @ numpy.ones((300, 300))).sum()),
         "blocked_signals": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
         "has_handlers": [signal.getsignal(signal.SIGUSR1) is on_signal, signal.getsignal(signal.SIGCHLD) != 0],
+        "is_locked": False,
         "notify_socket": os.environ.get("NOTIFY_SOCKET"),
     }
 
@@ -80,9 +86,14 @@ def perform(action: str) -> dict[str, Any]:
     """Describe this process. `hold` and `spin` first start a subprocess and wait."""
     earlier_runs.append(action)
     description = describe()
+    try:
+        fcntl.flock(written, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        description["is_locked"] = True
     if action == "write":
         written.write("performed\n")
         logger.warning("logged")
+        audit_logger.warning("audited")
         atexit.register(record_pid, "child-exits")
     elif action in ("hold", "spin"):
         sleeper = subprocess.Popen(["sleep", "600"])

@@ -471,3 +471,8 @@ def hold_and_fail(ctx: aj.JobContext) -> list[bool]:
     except CustomError as error:
         last = error
     raise last
+
+
+@aj.job("isolated:environment", isolation=aj.Process(recycle_after=1))
+def environment() -> list[str | None]:
+    return [os.environ.get("TEST_REMOVED"), os.environ.get("TEST_ADDED"), os.getcwd()]

@@ -159,6 +159,7 @@ async def test_buffers_logs_and_exit_handlers_are_not_duplicated(app: App, mode:
     assert app.pids("child-exits") == [first["pid"], second["pid"]]
     assert app.lines("written", "performed") == ["performed"] * 2
     assert app.lines("log") == ["logged"] * 2
+    assert app.lines("audit") == ["audited"] * 2
     assert len(app.lines("written", "imported")) == len(importers)
     assert len(app.lines("output", "printed at import")) == len(app.lines("output", "printed by C")) == len(importers)
 
@@ -173,12 +174,26 @@ async def test_child_holds_no_descriptor_of_another_process(app: App, mode: str)
     own = set(child["descriptors"])
     files = {target for target in own if target.startswith("/")}
     channels = {target for target in own if target.startswith(("socket:", "pipe:"))}
-    assert len(files) == 4, files  # The null device, and the application's three files.
+    assert len(files) == 5, files  # The null device, and the application's four files.
+    assert child["is_locked"]  # The sibling's lock on an inherited file excludes this child.
     assert not channels & descriptors_of(sibling)
     assert len(channels & descriptors_of(server)) == 1  # Its status pipe.
     assert len(channels & descriptors_of(worker)) == 2  # Its status pipe and its lifeline.
     if mode == "supervisor":
         assert not channels & descriptors_of(top)
+
+
+async def test_new_child_gets_the_current_environment(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    job = isolated_jobs.environment
+    monkeypatch.setenv("TEST_REMOVED", "1")
+    async with make_runtime(job):
+        await (await job.dispatch()).result(timeout=TIMEOUT_SECONDS)
+        monkeypatch.delenv("TEST_REMOVED")
+        monkeypatch.setenv("TEST_ADDED", "é")
+        monkeypatch.chdir(tmp_path)
+        assert await (await job.dispatch()).result(timeout=TIMEOUT_SECONDS) == [None, "é", str(tmp_path)]
 
 
 async def test_child_cannot_report_to_systemd(app: App) -> None:

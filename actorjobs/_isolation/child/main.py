@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from actorjobs import _codec as codec
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, failed
-from actorjobs._isolation import child_guard
+from actorjobs._isolation import child_guard, forking
 from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests, terminate
 from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
@@ -252,6 +252,8 @@ def receive_setup(pipe: Pipe) -> Message:
     _forward_logs(pipe)
     set_levels(setup["levels"])
     sys.argv[:] = setup["argv"]
+    if "environment" in setup:
+        forking.restore_environment(setup["environment"])
     return setup
 
 

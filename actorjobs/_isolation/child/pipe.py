@@ -21,6 +21,7 @@ from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
 from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, with_step_key, with_step_keys
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.transaction import Transaction
+from actorjobs._support.framework_hooks import transaction_checks
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import ContextMissing, InvalidOption
 from actorjobs.telemetry._tracing.tracer import Tracer
@@ -258,6 +259,11 @@ class PipeDispatcher:
         return [Accepted(**result) for result in results]
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        if any(is_open() for is_open in transaction_checks):
+            raise InvalidOption(
+                "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
+                "Dispatch in transaction.on_commit(), or remove isolation= from the job."
+            )
         encoded = _encode_envelope(with_step_key(envelope), tx)
         if self._requests.pipe.is_loop_thread:
             raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")

@@ -13,7 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from actorjobs._isolation import messages
+from actorjobs._isolation import forking, messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
 from actorjobs._isolation.logs import replay_record
 from actorjobs._isolation.messages import Message, ProtocolError, encode_error
@@ -161,7 +161,8 @@ class ChildProcess:
                 if process is None:
                     process = await SpawnedProcess.start(_CHILD_MODULE, (fd, os.getpid()), pass_fds=(fd,))
                 else:
-                    setup = {**setup, "main": None, "handlers": ()}  # The fork server has imported them.
+                    # The fork server has imported the application, but its environment may be outdated.
+                    setup = {**setup, "main": None, "handlers": (), "environment": forking.capture_environment()}
             except BaseException:
                 writer.close()
                 raise

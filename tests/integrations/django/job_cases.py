@@ -23,6 +23,7 @@ from tests.integrations.django.shop.jobs import (
     count_isolated,
     count_logged,
     count_open,
+    dispatch_isolated,
     double,
     has_started,
     isolated,
@@ -143,6 +144,12 @@ class Connections(TransactionTestCase):
 
     def test_child_process_closes_its_connection(self) -> None:
         assert [self.results(count_isolated.dispatch_sync()) for _ in range(2)] == [[0], [0]]
+
+    def test_child_process_dispatches_only_after_its_transaction(self) -> None:
+        [message] = self.results(dispatch_isolated.dispatch_sync())
+        assert "Dispatch in transaction.on_commit()" in message
+        page = self.portal.call(lambda: runtime.runs.list(job=double.name))
+        assert [run.payload for run in page] == [{"n": 2}]
 
     def test_canceled_run_does_not_block_on_its_query(self) -> None:
         run = linger.dispatch_sync()

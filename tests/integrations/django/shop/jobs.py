@@ -32,6 +32,18 @@ def isolated() -> int:
     return Order.objects.count()
 
 
+@aj.job("shop:dispatch_isolated", queue="isolated", isolation="process")
+def dispatch_isolated() -> str:
+    try:
+        with transaction.atomic():
+            double.dispatch_sync(1)
+    except aj.InvalidOption as error:
+        with transaction.atomic():
+            transaction.on_commit(lambda: double.dispatch_sync(2))
+        return str(error)
+    return "dispatched"
+
+
 @aj.job("shop:order")
 async def order(total: int) -> None:
     await Order.objects.acreate(total=total)
