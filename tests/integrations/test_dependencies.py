@@ -83,7 +83,7 @@ async def test_parameters_are_injected_and_not_stored(make_runtime: MakeRuntime,
 async def test_injected_parameters_cannot_be_dispatched() -> None:
     @aj.job("inject:plain")
     @inject
-    async def plain(number: int, resource: str = Depends(get_resource), price: Decimal = Depends(os.getpid)) -> None: ...
+    async def plain(number: int, resource: str = Depends(get_resource), pid: Decimal = Depends(os.getpid)) -> None: ...
 
     assert list(inspect.signature(plain).parameters) == ["number"]
     with InlineDispatcher(jobs=[plain]), pytest.raises(aj.PayloadInvalid, match="resource"):

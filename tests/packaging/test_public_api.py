@@ -54,7 +54,7 @@ PUBLIC_API = {
     "actorjobs.integrations.django.main": "runtime",
     "actorjobs.integrations.django.runtime": "DjangoRuntime runtime",
     "actorjobs.integrations.dramatiq": "call_actor",
-    "actorjobs.integrations.fastapi": "TenantMiddleware TraceMiddleware lifespan within_tenant",
+    "actorjobs.integrations.fastapi": "Dependencies TenantMiddleware TraceMiddleware lifespan within_tenant",
     "actorjobs.integrations.sentry": "SentryObserver",
     "actorjobs.integrations.starlette": "Opened Resolve TenantMiddleware TraceMiddleware lifespan",
     "actorjobs.telemetry": "",
@@ -66,7 +66,8 @@ PUBLIC_API = {
     "actorjobs.testing.harness": "JobHarness",
     "actorjobs.types": """
         Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink Definition
-        DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Isolation
+        DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Injector
+        Isolation Supply
         JobClass JobDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict OnLeaseLoss Overlap
         PayloadJob Received Relation RunKey StepKind StepOptions StepState Timer Transaction Upcast Via WaitSource
         While
