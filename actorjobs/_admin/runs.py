@@ -57,6 +57,7 @@ from actorjobs._model.run import (
     is_run_id,
     new_traceparent,
     parse_batch_id,
+    progress_report,
     with_inherited_trace,
 )
 from actorjobs._model.tracestate import Member, with_member
@@ -1046,19 +1047,52 @@ class Runs:
         finally:
             self._active_explanations -= 1
 
+    async def progress(self, run_id: str) -> Mapping[str, Any] | None:
+        """Fetch the latest progress report of a run, or of its chain's current job.
+
+        If the run failed and was superseded by another run, such as a replay, this
+        method follows the new run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The `fraction` and `message` that were passed to `ctx.progress`, with the
+            `run_id` and `job` that reported them. `None` if the current run has not
+            reported progress, or if the policy does not allow reading it.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
+        return await self._current_progress(await self.get(run_id))
+
+    async def _current_progress(self, run: Run) -> Mapping[str, Any] | None:
+        if not run.is_blocked and run.replayed_as is None:
+            return progress_report(run)
+        current = await self._find_readable(await self._store.dependencies.find_current(run.id))
+        return None if current is None else progress_report(current)
+
+    async def _find_readable(self, run_id: str) -> Run | None:
+        """Return a run if it exists and the policy allows reading it."""
+        [run] = await self._store.runs.get_each([run_id])
+        return run if isinstance(run, Run) and await self._guard.may_read(run) else None
+
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         """Stream the history and progress of a run until it finishes.
 
         The run is polled about ten times per second, so intermediate progress reports
-        can be skipped.
+        can be skipped. While the run waits for the earlier jobs of its chain, their
+        progress is reported. If the run has failed and was already superseded by another
+        run, such as a replay, the stream continues with the new run.
 
         Args:
             run_id: The ID of the run.
 
         Yields:
             The existing history entries, then each new entry. A progress report has the
-            event `progress` and its values in `detail`. The entry that finishes the run
-            comes last.
+            event `progress`, and its `detail` has the keys that `progress` returns. The
+            entry that finishes the run comes last.
 
         Raises:
             RunFailed: The run depends on a run or a batch that has failed.
@@ -1079,13 +1113,19 @@ class Runs:
                     # The run finished between the two reads, perhaps after reporting more progress.
                     run = await self._reads.put(str(run_id))
                 entries = list(new_entries(history, reported))
-                if run.progress is not None and run.progress != progress:
-                    progress = run.progress
-                    _insert_progress(entries, run, progress, self._clock.now())
+                latest = await self._current_progress(run) if run.is_blocked else progress_report(run)
+                if latest is not None and latest != progress:
+                    progress = latest
+                    _insert_progress(entries, run, latest, self._clock.now())
                 for entry in entries:
                     yield entry
                 if is_finished:
-                    return
+                    successor = None if run.state is RunState.SUCCEEDED else run.replayed_as
+                    if successor is None or await self._find_readable(successor) is None:
+                        return
+                    run_id = successor
+                    reported.clear()
+                    continue
                 await self._check_dependencies(run)
                 await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS)
 
@@ -1195,7 +1235,13 @@ async def filter_page(
 
 
 def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:
-    """Insert a progress report directly after the last `started` entry."""
+    """Insert a progress report directly after the last `started` entry.
+
+    The report of an earlier chain link comes last, because the run has not started.
+    """
+    if run.is_blocked:
+        entries.append(HistoryEntry(at=now, event="progress", state=run.state, attempt=run.attempt, detail=progress))
+        return
     position = max((index + 1 for index, entry in enumerate(entries) if entry.event == "started"), default=0)
     at = entries[position].at if position < len(entries) else now
     report = HistoryEntry(at=at, event="progress", state=RunState.RUNNING, attempt=run.attempt, detail=progress)

@@ -15,7 +15,7 @@ from actorjobs._jobs import RunHandle, Schedule
 from actorjobs._jobs.declare.schedule import schedule_meta
 from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
-from actorjobs._worker.scheduler import log_missed_ticks
+from actorjobs._worker.scheduler import report_missed_ticks
 from actorjobs.errors import InvalidOption, UnknownSchedule
 
 
@@ -37,6 +37,7 @@ class Schedules:
     """
 
     def __init__(self, services: Services, audit: Audit, *, pipeline: DispatchPipeline, handle: MakeHandle) -> None:
+        self._services = services
         self._audit = audit
         self._store = services.store
         self._guard = services.guard
@@ -57,7 +58,7 @@ class Schedules:
             The declaration, which contains the schedules and their digest.
         """
         declaration = build_declaration([self._prepare(schedule) for schedule in schedules])
-        log_missed_ticks(await self._store.schedules.declare(declaration))
+        report_missed_ticks(self._services, await self._store.schedules.declare(declaration), declaration.templates)
         return declaration
 
     def _prepare(self, schedule: Schedule) -> Schedule:
@@ -91,7 +92,8 @@ class Schedules:
                     f"Schedule {schedule.name!r} belongs to another tenant. Choose another name, such as "
                     f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete the existing schedule first."
                 )
-        log_missed_ticks(await self._store.schedules.put(schedule))
+        missed = await self._store.schedules.put(schedule)
+        report_missed_ticks(self._services, missed, {schedule.name: schedule.envelope})
         await self._audit.record_done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
         return await self._store.schedules.get(schedule.name)
 
@@ -160,20 +162,27 @@ class Schedules:
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
 
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, *, force: bool = False) -> None:
         """Delete a schedule, but keep its runs.
-
-        A schedule that is declared in code is recreated when a worker starts.
 
         Args:
             name: The name of the schedule.
+            force: Whether to delete a schedule that was declared in code. It is
+                recreated when a worker that still declares it starts.
 
         Raises:
             UnknownSchedule: The schedule does not exist.
+            InvalidOption: The schedule was declared in code, and `force` is not set.
             PolicyDenied: The policy denies the `delete` action.
         """
         schedule = await self._store.schedules.get(name)
         await self._guard.schedule("delete", schedule)
+        if schedule.is_declared and not force:
+            raise InvalidOption(
+                f"Schedule {name!r} is declared in code, so the next worker to start would recreate it. "
+                "Pause it, or remove it from Runtime(schedules=...) and deploy. If it has already been removed, "
+                f"run `actorjobs schedules delete {name} --force`, or pass force=True in Python."
+            )
         await self._store.schedules.delete(name)
         await self._audit.record_done("delete", f"schedule {name}", tenant=schedule.tenant)
 

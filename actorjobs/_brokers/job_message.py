@@ -35,8 +35,8 @@ _OPTION_FIELDS: Final = frozenset(
         "unique",
     }
 )
-_STORE_FIELDS: Final = ("after", "batch", "replay_of", "replay_from", "deduplication_key")
-"""The envelope fields that refer to other runs."""
+_STORE_FIELDS: Final = ("after", "batch", "replay_of", "replay_from", "deduplication_key", "dispatched_by")
+"""The envelope fields that refer to other runs or grant access to the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -78,6 +78,8 @@ class RequestHandler:
                 return {"runs": [encode_run(run) for run in page], "cursor": cursor}
             case "get":
                 return encode_run(await self._dispatcher.runs.get(request["run_id"]))
+            case "get_progress":
+                return await self._dispatcher.runs.progress(request["run_id"])
             case "wait":
                 return encode_run(await self._dispatcher.runs.wait(request["run_id"], request["timeout"]))
             case "cancel":

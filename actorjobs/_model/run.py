@@ -236,6 +236,8 @@ class Observation:
       `rescheduled`, and `deleted`.
     - Queues and limits: `queue_paused`, `queue_resumed`, `queue_scaled`, and
       `limit_changed`.
+    - Schedules: `schedule_missed`, if ticks created no run. `detail` has the name of
+      the `schedule` and the number of `missed` ticks.
 
     Fields that do not apply to an event keep their defaults.
 
@@ -249,7 +251,8 @@ class Observation:
         batch: The run's batch.
         state: The state of the run after the event.
         attempt: The attempt number.
-        error: The error of a failed attempt.
+        error: The name of the exception class of a failed attempt.
+        error_message: The exception message, with secrets redacted, truncated to 8 KiB.
         seconds: The duration of the attempt.
         detail: Event-specific data.
     """
@@ -264,6 +267,7 @@ class Observation:
     state: RunState | None = None
     attempt: int = 0
     error: str | None = None
+    error_message: str | None = None
     seconds: float | None = None
     detail: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
@@ -455,6 +459,8 @@ class Envelope(BaseModel):
             `idempotency_key` and the run ID.
         replay_from: The durable step at which a replay starts. Earlier steps are copied
             from the original run.
+        dispatched_by: The name of the admin API user who dispatches the run, and who
+            may therefore read its state and result.
         delay: The time from acceptance until the run is due.
         run_at: The time at which the run is due, as an aware datetime.
         expires_in: The time after which the run expires unless it has started.
@@ -497,6 +503,7 @@ class Envelope(BaseModel):
     replay_if: RunState | None = None
     deduplication_key: str | None = None
     replay_from: str | None = None
+    dispatched_by: str | None = None
     delay: float | None = None
     run_at: AwareDatetime | None = None
     expires_in: float | None = None
@@ -652,6 +659,11 @@ _STATE_PHRASES = {
 def describe_state(state: str) -> str:
     """Return a run or batch state as a verb phrase, such as "was canceled"."""
     return _STATE_PHRASES.get(state, f"is {state}")
+
+
+def progress_report(run: Run) -> Mapping[str, Any] | None:
+    """Return the run's latest progress update with its `run_id` and `job`, if it has one."""
+    return None if run.progress is None else {**run.progress, "run_id": run.id, "job": run.job}
 
 
 def has_exclusive_key(envelope: Envelope) -> bool:

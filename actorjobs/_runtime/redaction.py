@@ -12,7 +12,7 @@ from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.records import ScheduleInfo, WorkerInfo
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
@@ -76,6 +76,10 @@ class RedactorRegistry:
     def for_job(self, job: str, *contents: Any) -> Redactor:
         """Return a redactor for the secrets in `contents`."""
         return Redactor(self._secret_fields(job), *contents)
+
+    def redact_schedule(self, schedule: ScheduleInfo) -> ScheduleInfo:
+        """Redact the secrets in a schedule's payload."""
+        return replace(schedule, payload=self.for_job(schedule.job, schedule.payload).content(schedule.payload))
 
     def redact_journal(
         self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord], limit: int = MAX_SHOWN_RECORDS

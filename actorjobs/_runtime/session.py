@@ -238,6 +238,8 @@ class RuntimeSession:
         self._writer = GroupCommitWriter(services)
         self._journal_writer = JournalWriter(store, self._writer, resolver)
         closing.push_async_callback(self._writer.stop)
+        # Observers may dispatch runs, so they catch up once while the writer still accepts dispatches.
+        closing.push_async_callback(self._observers.close)
         metrics = None if self._metering is None else self._metering.runs
         self.pipeline = DispatchPipeline(
             services, writer=self._writer, metrics=metrics, authorize=new_authorizer(services)

@@ -372,6 +372,7 @@ class TickResult:
         results: The dispatch result for each envelope.
         canceled: The runs that were canceled in favor of the new runs.
         missed: The number of ticks that did not produce a run, by schedule name.
+        templates: The stored envelope of each schedule in `missed`, by schedule name.
         errors: The new errors, by schedule name.
     """
 
@@ -379,6 +380,7 @@ class TickResult:
     results: Sequence[Accepted] = ()
     canceled: Sequence[RunSummary] = ()
     missed: Mapping[str, int] = field(default_factory=dict[str, int])
+    templates: Mapping[str, Envelope] = field(default_factory=dict[str, Envelope])
     errors: Mapping[str, str] = field(default_factory=dict[str, str])
 
 

@@ -54,6 +54,11 @@ class Declaration:
     schedules: Mapping[str, Schedule]
     digest: str
 
+    @property
+    def templates(self) -> Mapping[str, Envelope]:
+        """The envelope of each schedule, by name."""
+        return {name: schedule.envelope for name, schedule in self.schedules.items()}
+
 
 def build_declaration(declared: Sequence[Schedule]) -> Declaration:
     texts = [
@@ -302,11 +307,13 @@ class ScheduleStore(Repository):
         connection.execute(update(schedules).where(self._in_namespace, schedules.c.name == bindparam("of")), updates)
         accepted = [(run, result) for run in new_runs if isinstance(result := results[run.id], Accepted)]
         previous_errors = {planned.row["name"]: planned.row["last_error"] for planned in plans}
+        missed = {planned.row["name"]: count for planned in plans if (count := _count_missed(planned, results))}
         return TickResult(
             runs=[run for run, _ in accepted],
             results=[result for _, result in accepted],
             canceled=canceled,
-            missed={planned.row["name"]: count for planned in plans if (count := _count_missed(planned, results))},
+            missed=missed,
+            templates={row["name"]: _read_envelope(row) for row in rows if row["name"] in missed},
             errors={
                 new["of"]: new["last_error"]
                 for new in updates

@@ -15,6 +15,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
+from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._jobs.middleware import Observer
 from actorjobs._model.claims import Claim, Settlement
@@ -71,7 +72,7 @@ class Observers(Subscriber):
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         claim = settlement.claim
-        error = settlement.error
+        error = settlement.error if self._listeners else None
         self._publish(
             "stale" if state is None else settlement.outcome.value,
             claim.run_id,
@@ -80,6 +81,8 @@ class Observers(Subscriber):
             attempt=claim.attempt,
             seconds=settlement.seconds,
             error=None if error is None else error.name,
+            # The run's secrets are already redacted. This also covers text such as `password=...`.
+            error_message=None if error is None else Redactor(frozenset()).text(error.message),
         )
 
     def changed(self, change: Observation) -> None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 
 from actorjobs._engine.services import Services
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Envelope, Observation, RunState
 from actorjobs._store.records import TickResult
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.text import plural
@@ -41,6 +41,7 @@ class Scheduler:
         `declaration` holds the schedules defined in this application's code. Schedules
         that other applications declare are left to those applications.
         """
+        self._services = services
         self._store = services.store
         self._clock = services.clock
         self._events = services.events
@@ -66,7 +67,8 @@ class Scheduler:
         """
         if self._clock.monotonic() - self._declared_at > REDECLARE_INTERVAL:
             self._declared_at = self._clock.monotonic()
-            log_missed_ticks(await self._store.schedules.declare(self._declaration, redeclare=True))
+            missed = await self._store.schedules.declare(self._declaration, redeclare=True)
+            report_missed_ticks(self._services, missed, self._declaration.templates)
         due = await self._store.schedules.due()
         names = [
             name for name, is_declared in due.names.items() if not is_declared or name in self._declaration.schedules
@@ -86,12 +88,23 @@ class Scheduler:
             self._events.accepted(list(zip(result.runs, result.results, strict=True)))
         for run in result.canceled:
             self._events.run_changed("canceled" if run.state is RunState.CANCELED else "cancel_requested", run)
-        log_missed_ticks(result.missed)
+        report_missed_ticks(self._services, result.missed, result.templates)
         for name, error in result.errors.items():
             logger.error("Schedule %s failed to dispatch its run, will retry: %s", name, error)
 
 
-def log_missed_ticks(missed: Mapping[str, int]) -> None:
-    """Log the number of missed runs for each schedule."""
+def report_missed_ticks(services: Services, missed: Mapping[str, int], templates: Mapping[str, Envelope]) -> None:
+    """Log the number of missed runs for each schedule, and report it to the observers."""
     for name, count in missed.items():
         logger.info("Schedule %s: skipped %s", name, plural(count, "missed run"))
+        envelope = templates[name]
+        services.events.changed(
+            Observation(
+                event="schedule_missed",
+                at=services.clock.now(),
+                job=envelope.job,
+                queue=envelope.queue,
+                tenant=envelope.tenant,
+                detail={"schedule": name, "missed": count},
+            )
+        )

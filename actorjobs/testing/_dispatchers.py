@@ -18,7 +18,7 @@ from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
-from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
+from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id, progress_report
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
@@ -184,6 +184,20 @@ class BaseDispatcher(DispatchMixin):
         if run.finished_at is None:
             raise ResultTimeout(f"Run {run_id} was only recorded and will not be executed.")
         return run
+
+    async def progress(self, run_id: str) -> Mapping[str, Any] | None:
+        """Return the latest progress report of a run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The report, or `None` if the run has none.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
+        return progress_report(await self.get(run_id))
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         """Iterate over the history of a run.

@@ -53,6 +53,24 @@ async def test_a_virtual_clock_ticks_schedules_before_it_expires_runs(make_runti
         assert (len((await runtime.runs.list()).runs), info.missed) == (3, 3)
 
 
+async def test_missed_ticks_are_observed(make_runtime: MakeRuntime) -> None:
+    clock = aj.VirtualClock(NEW_YEAR)
+    job = Recorder(clock).job
+    envelope = job.envelope(Report(), tenant="acme")
+    seen: list[aj.Observation] = []
+    async with make_runtime(job, clock=clock).client() as client:
+        for name in ("late", "changed"):
+            await client.schedules.put(aj.Schedule(name, job=envelope, every=3600))
+    await clock.advance(hours=3.5)
+    changed = aj.Schedule("changed", job=envelope, cron="@yearly")
+    async with make_runtime(job, clock=clock, schedules=[changed], observers=[seen.append]):
+        await clock.settle()
+    assert [(item.job, item.tenant, item.detail) for item in seen if item.event == "schedule_missed"] == [
+        ("test:report", "acme", {"schedule": "changed", "missed": 3}),
+        ("test:report", "acme", {"schedule": "late", "missed": 2}),
+    ]
+
+
 async def test_virtual_clock_fast_forwards_month_of_daily_runs(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(datetime(2027, 3, 1, tzinfo=UTC))
     recorder = Recorder(clock)

@@ -290,7 +290,7 @@ async def test_corrupt_settings_are_reported_and_can_be_removed(sqlite_url: str)
         assert not any(entry.is_set for entry in await runtime.limits.list())
         for schedule in await runtime.schedules.list():
             assert "The schedule's envelope is corrupt." in str(schedule.last_error)
-            await runtime.schedules.delete(schedule.name)
+            await runtime.schedules.delete(schedule.name, force=True)
         assert all("concurrency must be between" in str(queue.reason) for queue in await runtime.queues.list())
         assert (await runtime.queues.scale("emails", 5)).reason is None
 

@@ -17,6 +17,7 @@ import actorjobs as aj
 from actorjobs._jobs.middleware import Observer
 from actorjobs._worker import observers as observers_module
 from actorjobs._worker.observers import Observers
+from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
@@ -235,3 +236,41 @@ async def test_full_queue_drops_are_counted_per_observer(
             publish(observers, event)
             await recorder.until(*"abcde"[: "abcde".index(event) + 1])
         assert observers.dropped == 2  # One observation is in flight and two are queued.
+
+
+async def test_error_message_is_redacted(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:login", retry=aj.Retry(attempts=1))
+    async def login(api_key: str) -> None:
+        raise ValueError(f"{api_key} is invalid for password=" + "hunter2")
+
+    seen: list[aj.Observation] = []
+    async with make_runtime(login, observers=[seen.append]) as runtime:
+        await runtime.runs.wait((await login.dispatch("sk-12345")).id, 60)
+    assert [(observation.error, observation.error_message) for observation in seen] == [
+        (None, None),
+        (None, None),
+        ("ValueError", "•••••• is invalid for password=••••••"),
+    ]
+
+
+async def test_observer_can_dispatch_during_a_graceful_shutdown(make_runtime: MakeRuntime) -> None:
+    started = asyncio.Event()
+
+    @aj.job("test:endless")
+    async def endless() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    @aj.job("test:alert")
+    async def alert() -> None: ...
+
+    async def observe(observation: aj.Observation) -> None:
+        if observation.event == "interrupted":
+            await asyncio.sleep(0.1)
+            await alert.dispatch()
+
+    async with make_runtime(endless, alert, observers=[observe], grace=0):
+        await endless.dispatch()
+        await started.wait()
+    async with make_runtime().client() as client:
+        assert len(await client.runs.list(job="test:alert")) == 1

@@ -140,7 +140,7 @@ def purge(
             if not yes:
                 typer.confirm(f"Delete {summary}?", err=True, abort=True)
             for schedule in schedules:
-                await runtime.schedules.delete(schedule)
+                await runtime.schedules.delete(schedule, force=True)
             await runtime.store.batches.delete_for_tenant(name)
             await runtime.audit.record_done("delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name)
             if messages:

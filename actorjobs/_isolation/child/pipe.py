@@ -300,6 +300,10 @@ class PipeReader:
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))
 
+    async def progress(self, run_id: str) -> Mapping[str, Any] | None:
+        report: Mapping[str, Any] | None = await self._requests.request("get_progress", run_id=run_id)
+        return report
+
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         raise InvalidOption("events() is not supported in a child process. Use run() or result() instead.")
 

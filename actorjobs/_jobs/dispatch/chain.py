@@ -60,7 +60,8 @@ class Chain(Generic[R_co]):
                 exist only if this transaction commits.
 
         Returns:
-            The handle of the last run, whose result is the result of the chain.
+            The handle of the last run, whose result is the result of the chain. Its
+            `progress` and `events` report the progress of the current job.
 
         Raises:
             InvalidOption: `tx` is not a transaction on the store's database.

@@ -222,8 +222,27 @@ class RunHandle(Generic[R_co]):
         replay_id = await self._reader.replay_run(self.id, delay=delay_seconds, reason=reason)
         return RunHandle(replay_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
 
+    async def progress(self) -> Mapping[str, Any] | None:
+        """Fetch the latest progress report. For a chain, it is that of the current job.
+
+        Like `result`, this method follows a run that supersedes a failed run.
+
+        Returns:
+            The `fraction` and `message` that were passed to `ctx.progress`, with the
+            `run_id` and `job` that reported them. `None` if the current run has not
+            reported progress.
+
+        Raises:
+            RunNotFound: The run does not exist.
+        """
+        return await self._reader.progress(self.id)
+
     def events(self) -> AsyncIterator[HistoryEntry]:
         """Stream the run's history and progress updates until it finishes.
+
+        For a chain, the stream includes the progress of each job. An update has the event
+        `progress`, and its `detail` has the keys that `progress` returns. Like `result`,
+        this method follows a run that supersedes a failed run.
 
         Returns:
             An async iterator of history entries. The last entry is the run's final

@@ -36,7 +36,7 @@ from actorjobs._store.schema.tables import (
     runs,
 )
 from actorjobs._store.search.filters import build_condition
-from actorjobs._store.search.history import build_history
+from actorjobs._store.search.history import build_history, find_dispatcher_name
 from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
@@ -106,6 +106,12 @@ class RunStore(Repository):
             After(id=row.depends_on_id, input_fields=from_json(row.input_fields)) for row in connection.execute(query)
         )
         return envelope.model_copy(update={"after": after}) if after else envelope
+
+    @reads
+    def dispatched_by(self, connection: Connection, run_id: str) -> str | None:
+        """Return the name of the admin API user who dispatched a run, if there is one."""
+        query = select(events.c.event, events.c.detail).where(events.c.run_id == run_id)
+        return find_dispatcher_name(connection.execute(query).mappings().all())
 
     async def states(self, run_ids: Sequence[str]) -> Mapping[str, RunState]:
         """Return the states of the runs that exist, by ID.

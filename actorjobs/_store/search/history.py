@@ -24,9 +24,11 @@ def build_history(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Ro
     attempt_rows = [sanitize_row(attempts, row)[0] for row in attempt_rows]
     event_rows = [sanitize_row(events, row)[0] for row in event_rows]
     initial_state = _initial_state(run, attempt_rows, event_rows)
-    ranked = [
-        (0, HistoryEntry(at=_first_accepted_at(run, event_rows), event="accepted", state=initial_state, attempt=0))
-    ]
+    # Only a dispatch through the admin API has an `accepted` row, which names the user.
+    detail = next((_detail(row) for row in event_rows if row["event"] == "accepted"), dict[str, Any]())
+    event_rows = [row for row in event_rows if row["event"] != "accepted"]
+    accepted_at = _first_accepted_at(run, event_rows)
+    ranked = [(0, HistoryEntry(at=accepted_at, event="accepted", state=initial_state, attempt=0, detail=detail))]
     for row in attempt_rows:
         if row["started_at"] is not None:
             ranked.append((1, _start_entry(row["started_at"], row["number"])))
@@ -36,6 +38,16 @@ def build_history(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Ro
         ranked.append((1, _start_entry(run.claimed_at, run.attempt, {"worker": run.claimed_by})))
     ranked.sort(key=lambda item: (item[1].at, item[1].attempt, item[0]))
     return [entry for _, entry in ranked]
+
+
+def find_dispatcher_name(event_rows: Sequence[Row]) -> str | None:
+    """Return the admin API user who dispatched a run, given its events.
+
+    A run that another dispatcher has replaced contains the data of both, so it belongs
+    to neither.
+    """
+    names = {_detail(row).get("by") for row in event_rows if row["event"] in ("accepted", "replaced")}
+    return names.pop() if len(names) == 1 and any(row["event"] == "accepted" for row in event_rows) else None
 
 
 def _first_accepted_at(run: Run, event_rows: Sequence[Row]) -> datetime:

@@ -48,8 +48,8 @@ MAX_INSERT_ATTEMPTS = 10
 Successors: TypeAlias = list[tuple[str, str]]
 """Pairs of a finished run's ID and the ID of the new run that does its work."""
 
-_REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch")
-"""The fields through which a dispatch can relate to another run."""
+_REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch", "dispatched_by")
+"""The fields through which a dispatch can affect more than its own row."""
 
 
 def _equivalence_key(new: NewRun) -> object:
@@ -84,6 +84,13 @@ class _CopySteps(NamedTuple):
     new_id: str
 
 
+class _RecordDispatcher(NamedTuple):
+    """A pending change that records the admin API user who dispatched a new run."""
+
+    run_id: str
+    name: str
+
+
 class _Supersede(NamedTuple):
     """A pending change that supersedes a new run's duplicates that have started."""
 
@@ -97,6 +104,9 @@ class _Replace(NamedTuple):
     new: NewRun
 
 
+_Change: TypeAlias = _CopySteps | _RecordDispatcher | _Supersede | _Replace
+
+
 @dataclass(slots=True)
 class _Result:
     """The result of each envelope, and the pending changes to other runs."""
@@ -105,7 +115,7 @@ class _Result:
     connection: Connection
     results: list[Accepted | Exception] = field(default_factory=list[Accepted | Exception])
     successors: Successors = field(default_factory=Successors)
-    changes: list[_CopySteps | _Supersede | _Replace] = field(default_factory=list[_CopySteps | _Supersede | _Replace])
+    changes: list[_Change] = field(default_factory=list[_Change])
     dependents: list[tuple[Envelope, Accepted | Exception]] | None = None
     """The envelopes with their results, if any of them names another run or a batch."""
 
@@ -116,6 +126,8 @@ class _Result:
             self.successors.append((envelope.replay_of, row["id"]))
             if envelope.replay_from is not None:
                 self.changes.append(_CopySteps(envelope.replay_from, envelope.replay_of, row["id"]))
+        if envelope.dispatched_by is not None:
+            self.changes.append(_RecordDispatcher(row["id"], envelope.dispatched_by))
         if is_unique_while_queued(envelope):
             self.changes.append(_Supersede(new))
         return Accepted(run_id=row["id"], existing=False)
@@ -126,6 +138,10 @@ class _Result:
             match change:
                 case _CopySteps(step, old_id, new_id):
                     copy_journal(self.context, self.connection, step, old_id, new_id)
+                case _RecordDispatcher(run_id, name):
+                    run = {"id": run_id, "attempt": 0}
+                    now = self.context.now(self.connection)
+                    record_event(self.connection, [run], "accepted", RunState.QUEUED, now, principal=name)
                 case _Supersede(new):
                     supersede(self.context, self.connection, new)
                 case _Replace(duplicate, new):
@@ -144,7 +160,7 @@ class Admission:
         return any(any(_REFERENCES(envelope)) for envelope in envelopes)
 
     def is_needed_without_conflict(self, envelope: Envelope) -> bool:
-        return envelope.unique is not None or has_dependencies(envelope)
+        return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
     def lock_timeout(self, envelope: Envelope) -> float | None:
         return KEY_LOCK_TIMEOUT if has_exclusive_key(envelope) else None

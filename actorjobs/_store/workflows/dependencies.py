@@ -41,12 +41,13 @@ from actorjobs._store.workflows.batches import (
 from actorjobs._store.workflows.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
+    find_current_link,
     find_dependent_batches,
     find_failed_dependencies,
     upstream_runs,
 )
 from actorjobs._store.workflows.inbox import adopt_messages
-from actorjobs._store.workflows.successors import restore_dependents, substitute
+from actorjobs._store.workflows.successors import find_current_holder, restore_dependents, substitute
 from actorjobs._store.workflows.uniqueness import start_unique
 from actorjobs._store.workflows.wakeups import signal_waits
 from actorjobs.errors import ActorJobsError
@@ -252,6 +253,15 @@ class DependencyStore(Repository):
     def find_failed(self, connection: Connection, run_ids: Sequence[str]) -> Mapping[str, str]:
         """Map each run that is blocked by a failure to the failed run or batch."""
         return find_failed_dependencies(connection, run_ids)
+
+    @reads
+    def find_current(self, connection: Connection, run_id: str) -> str:
+        """Return the ID of the run that is doing this run's work, or the work before it.
+
+        A failed run leads to its successor, and a blocked run to its chain's current link.
+        """
+        holder = find_current_holder(self._context, connection, run_id)
+        return find_current_link(connection, run_id if holder is None else holder["id"])
 
     @reads
     def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, and_, or_, select, text
+from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, text
 
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.schema.columns import among
@@ -42,6 +42,10 @@ _UPSTREAM = (
     .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
     .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
 )
+_PENDING_UPSTREAM = _UPSTREAM.where(
+    dependencies.c.dependent_id == bindparam("run_id"),
+    or_(upstream_runs.c.state != RunState.SUCCEEDED.value, batches.c.state != BatchState.SUCCEEDED.value),
+).limit(2)
 
 
 _DEPENDENTS = (
@@ -85,6 +89,21 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
         .where(waits.c.awaited_id == run_id, or_(waiter.c.finished_at.is_(None), may_be_retried))
     )
     return query.limit(1).scalar_subquery().is_not(None)
+
+
+def find_current_link(connection: Connection, run_id: str) -> str:
+    """Return the ID of the first unsuccessful run in the chain that ends with this run.
+
+    The search stops at a run that waits for a batch or for several runs, because no
+    single run represents them.
+    """
+    seen: set[str] = set()
+    while run_id not in seen:
+        seen.add(run_id)
+        pending = connection.execute(_PENDING_UPSTREAM, {"run_id": run_id}).all()
+        if len(pending) == 1 and pending[0].state is not None:
+            run_id = pending[0].depends_on_id
+    return run_id
 
 
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:

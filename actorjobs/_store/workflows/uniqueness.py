@@ -144,7 +144,10 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
         connection.execute(
             update(attempts).where(*without_trace).values(trace_id=parse_trace_id(duplicate["traceparent"]))
         )
-    record_event(connection, [duplicate], "replaced", state, now, accepted_at=duplicate["inserted_at"].isoformat())
+    accepted_at = duplicate["inserted_at"].isoformat()
+    record_event(
+        connection, [duplicate], "replaced", state, now, principal=new[0].dispatched_by, accepted_at=accepted_at
+    )
 
 
 def is_replaceable(connection: Connection, duplicate: Row) -> bool:

@@ -193,6 +193,15 @@ class Accepting(StoreFixtures):
         results = await store.dispatches.insert([replay, again][::order])
         assert results[::order] == [Accepted(run_id=replay.id, existing=existing) for existing in (False, True)]
 
+    async def test_dispatcher_is_recorded_only_for_the_run_that_it_creates(self, store: Store) -> None:
+        [own] = await accepted(store, envelope(dispatched_by="zoë", idempotency_key="k"))
+        duplicate = envelope(dispatched_by="eve", idempotency_key="k")
+        await store.dispatches.insert([duplicate])
+        [plain, bulk] = await accepted(store, envelope(), envelope(dispatched_by="eve"))
+        [replay] = await accepted(store, await store.runs.envelope(own))
+        names = [await store.runs.dispatched_by(run) for run in (own, duplicate.id, plain, bulk, replay)]
+        assert names == ["zoë", None, None, "eve", None]
+
     @pytest.mark.core
     async def test_replay_marks_original_and_keeps_deduplication_key(self, store: Store) -> None:
         for key in (None, "k"):

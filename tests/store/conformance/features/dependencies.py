@@ -56,6 +56,14 @@ class Waiting(StoreFixtures):
         assert await unblock(store, first.run_id, second.run_id) == UnblockResult()
         assert await take(store) == []
 
+    async def test_current_run_is_the_first_unfinished_link(self, store: Store) -> None:
+        first = await taken(store)
+        [second] = await accepted(store, after(first.run_id))
+        [last] = await accepted(store, after(second))
+        assert await store.dependencies.find_current(last) == first.run_id
+        await end(store, first)
+        assert await store.dependencies.find_current(last) == second
+
     @pytest.mark.core
     async def test_sweep_unblocks_missed_dependents(self, store: Store, foreign: Store) -> None:
         dependency = await taken(store)
