@@ -198,7 +198,7 @@ class Dashboard:
             *(
                 Route(
                     api.PREFIX + endpoint.path,
-                    self._wrap_endpoint(endpoint.path, endpoint.handler),
+                    self._wrap_endpoint(endpoint),
                     methods=[endpoint.method],
                 )
                 for endpoint in api.ENDPOINTS
@@ -307,7 +307,7 @@ class Dashboard:
 
         return respond
 
-    def _wrap_endpoint(self, path: str, handler: openapi.Handler) -> Callable[[Request], Awaitable[Response]]:
+    def _wrap_endpoint(self, endpoint: openapi.Endpoint) -> Callable[[Request], Awaitable[Response]]:
         """Wrap an API handler with access checks, JSON encoding and RFC 9457 errors."""
 
         async def respond(request: Request) -> Response:
@@ -319,11 +319,11 @@ class Dashboard:
                     401, "Authentication required. Send a valid token in the header 'Authorization: Bearer TOKEN'."
                 )
             try:
-                if request.method in SAFE_METHODS:
+                if request.method in SAFE_METHODS and endpoint.requires_view:
                     require(ctx.user, "view")
-                require_path(ctx.user, path)
+                require_path(ctx.user, endpoint.path)
                 with acting_as(ctx.user.name, via="api"):
-                    return api.json_response(await handler(ctx))
+                    return api.json_response(await endpoint.handler(ctx))
             except ActorJobsError as error:
                 return api.problem_response(http_status(error), str(error))
 

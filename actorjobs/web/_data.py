@@ -34,6 +34,11 @@ from actorjobs.web._cache import QueryCache
 MAX_BATCHES: Final = 100
 
 
+def describe_missing_run(run_id: str) -> str:
+    """Return the error message for a run that does not exist or is hidden from the user."""
+    return f"Run {run_id[:64]!r} does not exist."
+
+
 class Queries:
     """Store queries on behalf of one user. Most results are cached across requests.
 
@@ -115,7 +120,7 @@ class Queries:
             run = await runs.get(await runs.find(run_id) if len(run_id) >= UNIQUE_SUFFIX_LENGTH else run_id)
             if self._scope.contains(run):
                 return run
-        raise RunNotFound(f"Run {run_id[:64]!r} does not exist.")
+        raise RunNotFound(describe_missing_run(run_id))
 
     async def operation(self, operation_id: int) -> Operation:
         """Fetch a bulk operation. Scoped users see only operations with their exact scope."""

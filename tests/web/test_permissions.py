@@ -65,6 +65,7 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
         ("queues", "POST", "/limits/set", {"key": "tenant=a"}),
         ("queues", "PUT", "/api/v1/limits", {"key": "tenant=a"}),
         ("queues", "POST", "/schedules/daily/pause", {}),
+        ("queues delete", "DELETE", "/api/v1/schedules/daily", {}),
         ("audit", "GET", "/audit", {}),
         ("retry", "POST", f"/batches/{batch.id}/retry", {}),
         ("cancel", "POST", f"/batches/{batch.id}/cancel", {}),
@@ -211,7 +212,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
                         .replace(f"&#39;{resource_id}&#39;", "")
                         .replace(f"'{resource_id}'", "")
                     )
-                    body = body.replace("Schedule &#39;foreign", "")
+                    body = body.replace("Schedule &#39;foreign", "").replace("Schedule 'foreign", "")
                     assert response.status_code < 500
                     assert [fragment for fragment in ("foreign", other.id, batch.id) if fragment in body] == [], path
         await user.post("/runs/bulk", 404, action="delete", id=other.id)
@@ -233,6 +234,29 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         deleting = await user.post("/runs/bulk", action="delete", scope="all", everything="true")
         assert "1 of 1 run" in await wait_for_operation(user, deleting.headers["location"])
         assert [run.id for run in await runtime.runs.list()] == [other.id]
+
+
+async def test_schedules_show_their_tenant_and_are_deleted_within_the_scope(runs_url: str) -> None:
+    declared = aj.Schedule("declared", job=order.envelope(Order(id=1), tenant="acme"), cron="@yearly")
+    async with aj.Runtime(store=runs_url, jobs=[order], schedules=[declared], grace=0) as runtime:
+        for tenant in ("acme", "globex"):
+            envelope = order.envelope(Order(id=1, pin=SECRET), tenant=tenant)
+            await runtime.schedules.put(aj.Schedule(f"daily:{tenant}", job=envelope, cron="@yearly"))
+        users = Users(runtime)
+        assert ">globex</a>" in await users.switch(role="viewer").text("/schedules")
+        assert [item["payload"] for item in (await users.request("GET", "/api/v1/schedules")).json()] == [None] * 3
+
+        users.switch(tenants=["acme"])
+        listed = (await users.request("GET", "/api/v1/schedules")).json()
+        assert [(item["name"], item["tenant"]) for item in listed] == [("daily:acme", "acme"), ("declared", "acme")]
+        assert listed[0]["payload"]["pin"] == "••••••"
+        assert (await users.request("DELETE", "/api/v1/schedules/daily:globex")).status_code == 404
+        rejected = await users.request("DELETE", "/api/v1/schedules/declared")
+        assert (rejected.status_code, "Pause it, or remove it" in rejected.text) == (422, True)
+        assert (await users.request("DELETE", "/api/v1/schedules/daily:acme")).status_code == 200
+        assert [schedule.name for schedule in await runtime.schedules.list()] == ["daily:globex", "declared"]
+        [entry] = await runtime.audit.list(action="delete")
+        assert (entry.principal, entry.via, entry.target, entry.tenant) == ("eve", "api", "schedule daily:acme", "acme")
 
 
 async def test_live_updates_reveal_nothing_about_other_runs(

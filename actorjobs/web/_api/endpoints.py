@@ -18,18 +18,20 @@ from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
-from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts
-from actorjobs.errors import InvalidOption
+from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts, ScheduleInfo
+from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
 from actorjobs.web._actions import parse_due_time
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
+from actorjobs.web._data import describe_missing_run
 from actorjobs.web._http import parse_int, read_body
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._pages.forms import decode_payload
 from actorjobs.web._pages.limits import set_limit
 from actorjobs.web._pages.queues import require_queue
 from actorjobs.web._pages.runs import search_runs
+from actorjobs.web._pages.schedules import require_schedule
 from actorjobs.web._render.redaction import restore_secrets
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import explain_unknown_filters
@@ -196,8 +198,22 @@ async def count_runs(ctx: RequestContext) -> Any:
 
 
 async def get_run(ctx: RequestContext) -> Any:
-    """Get a run."""
-    [redacted] = await ctx.redactor.redact([await ctx.data.run(ctx.request.path_params["id"])])
+    """Get a run.
+
+    A user with the `dispatch` permission needs no other permission to get the state and
+    result of a run that the same user dispatched through this API.
+    """
+    may_dispatch = "dispatch" in ctx.user.permissions
+    if not may_dispatch:
+        require(ctx.user, "view")
+    run_id = ctx.request.path_params["id"]
+    run = await ctx.data.run(run_id)
+    # Check this after reading the run, because another dispatch may replace the run in between.
+    if may_dispatch and await ctx.runtime.store.runs.dispatched_by(run.id) == ctx.user.name:
+        return await ctx.redactor.redact_own(run)
+    if "view" not in ctx.user.permissions:
+        raise RunNotFound(describe_missing_run(run_id))
+    [redacted] = await ctx.redactor.redact([run])
     return redacted
 
 
@@ -228,7 +244,8 @@ async def explain_run(ctx: RequestContext) -> Any:
 async def dispatch_run(ctx: RequestContext) -> Any:
     """Dispatch a run.
 
-    Send an `Idempotency-Key` header to make the request safe to retry.
+    Send an `Idempotency-Key` header to make the request safe to retry. Poll `/runs/{id}`
+    for the run's state and result.
     """
     require(ctx.user, "dispatch")
     body = await _parse_body(ctx, DispatchBody)
@@ -242,7 +259,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     overrides: Any = {name: value for name, value in options.items() if value is not None}
     envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
     scope.check_dispatch(envelope, ctx.runtime.definition(body.job).queue)
-    [handle] = await dispatch_with_audit(ctx.runtime, [envelope])
+    [handle] = await dispatch_with_audit(ctx.runtime, [envelope.model_copy(update={"dispatched_by": ctx.user.name})])
     return {"id": handle.id, "existing": handle.existing}
 
 
@@ -354,6 +371,25 @@ async def update_limit(ctx: RequestContext) -> Any:
     return await set_limit(ctx, **body.model_dump())
 
 
+async def list_schedules(ctx: RequestContext) -> Any:
+    """List schedules.
+
+    `payload` is null unless the user has the `payloads` permission.
+    """
+    return await ctx.redactor.redact_schedules(filter(ctx.user.scope.contains, await ctx.runtime.schedules.list()))
+
+
+async def delete_schedule(ctx: RequestContext) -> Any:
+    """Delete a schedule, but keep its runs.
+
+    This requires the `queues` and `delete` permissions. A schedule that is declared in
+    code cannot be deleted.
+    """
+    require(ctx.user, "delete")
+    await ctx.runtime.schedules.delete(await require_schedule(ctx))
+    return None
+
+
 async def list_error_groups(ctx: RequestContext) -> Any:
     """List dead-lettered and retrying runs, grouped by cause."""
     return await load_error_groups(ctx)
@@ -394,7 +430,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     ),
     Endpoint(method="POST", path="/bulk", handler=start_operation, response_type=BulkResponse, body=BulkActionBody),
     Endpoint(method="GET", path="/operations/{id}", handler=get_operation, response_type=OperationProgress),
-    Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run),
+    Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run, requires_view=False),
     Endpoint(method="GET", path=_RUN_PATH + "/history", handler=get_history, response_type=list[HistoryEntry]),
     Endpoint(method="GET", path=_RUN_PATH + "/explain", handler=explain_run, response_type=ExplanationResponse),
     Endpoint(
@@ -409,6 +445,8 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint(method="PATCH", path="/queues/{name}", handler=update_queue, response_type=QueueInfo, body=QueueSettings),
     Endpoint(method="GET", path="/limits", handler=list_limits, response_type=list[LimitUsage]),
     Endpoint(method="PUT", path="/limits", handler=update_limit, response_type=LimitUsage, body=LimitSettings),
+    Endpoint(method="GET", path="/schedules", handler=list_schedules, response_type=list[ScheduleInfo]),
+    Endpoint(method="DELETE", path="/schedules/{name}", handler=delete_schedule, response_type=None),
     Endpoint(method="GET", path="/errors", handler=list_error_groups, response_type=list[ErrorGroup]),
     Endpoint(method="GET", path="/openapi.json", handler=get_openapi, response_type=dict[str, Any]),
 )

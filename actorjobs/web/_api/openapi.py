@@ -41,6 +41,8 @@ class Endpoint:
     body: type[Body] | None = None
     is_idempotent: bool = False
     """Whether the endpoint accepts an `Idempotency-Key` header."""
+    requires_view: bool = True
+    """Whether a GET request requires the `view` permission. If not, the handler checks access."""
     query: Mapping[str, tuple[str, str]] | None = None
     """The JSON Schema type and the description of each query parameter."""
 

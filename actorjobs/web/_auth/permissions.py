@@ -54,15 +54,16 @@ class User:
     | `cancel`   | Canceling runs                                        | `support`    |
     | `send`     | Sending messages to durable runs, such as approvals   | `operator`   |
     | `queues`   | Changing queues, limits and schedules                 | `operator`   |
-    | `delete`   | Deleting runs                                         | `operator`   |
-    | `dispatch` | Dispatching runs                                      | `operator`   |
+    | `delete`   | Deleting runs and, with `queues`, schedules           | `operator`   |
+    | `dispatch` | Dispatching runs, and reading their state and result  | `operator`   |
     | `audit`    | Reading the audit log                                 | `operator`   |
     | `secrets`  | Revealing redacted values                             | `admin`      |
 
     Each role includes the permissions of the roles above it in the table.
 
     Attributes:
-        name: The principal that is recorded in the audit log.
+        name: The principal that is recorded in the audit log. Users with the same name
+            can read each other's dispatches through the admin API.
         permissions: All permissions of the user, including those from the role.
         scope: The runs that the permissions apply to.
 

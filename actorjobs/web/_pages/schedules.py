@@ -15,15 +15,27 @@ async def list_schedules(ctx: RequestContext) -> Response:
     return await ctx.render.page("schedules.html", schedules=await ctx.data.schedules())
 
 
+async def require_schedule(ctx: RequestContext) -> str:
+    """Check that the user may change the schedule in the path, and return its name.
+
+    Raises:
+        PolicyDenied: The user lacks the `queues` permission.
+        UnknownSchedule: The schedule does not exist or is outside the user's scope.
+    """
+    require(ctx.user, "queues")
+    name: str = ctx.request.path_params["name"]
+    schedules = await ctx.runtime.schedules.list()
+    if not any(schedule.name == name and ctx.user.scope.contains(schedule) for schedule in schedules):
+        raise UnknownSchedule(f"Schedule {name[:128]!r} does not exist.")
+    return name
+
+
 async def update_schedule(ctx: RequestContext) -> Response:
     """Pause or resume a schedule, or run it immediately."""
-    require(ctx.user, "queues")
-    name = ctx.request.path_params["name"]
+    name = await require_schedule(ctx)
     action = ctx.request.path_params["action"]
     form = await ctx.form()
     schedules = ctx.runtime.schedules
-    if not any(schedule.name == name and ctx.user.scope.contains(schedule) for schedule in await schedules.list()):
-        raise UnknownSchedule(f"Schedule {name[:128]!r} does not exist.")
     if action == "pause":
         await schedules.pause(name, reason=form_value(form, "reason"))
     elif action == "resume":

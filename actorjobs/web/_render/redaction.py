@@ -13,6 +13,7 @@ from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Red
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run
 from actorjobs._runtime.redaction import JournalView, RedactorRegistry
+from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, require
 from actorjobs.web._data import Queries
@@ -68,6 +69,21 @@ class UserRedactor:
 
         # Payloads can be large, and the event loop is shared with the host application.
         return await asyncio.to_thread(redact_all)
+
+    async def redact_own(self, run: Run) -> Run:
+        """Redact a run that this user dispatched, whose result needs no permission."""
+        [redacted] = await self.redact([run])
+        if "payloads" in self._user.permissions:
+            return redacted
+        redactor = (await self.refresh()).for_run(run)
+        return replace(redacted, result=await asyncio.to_thread(redactor.content, run.result))
+
+    async def redact_schedules(self, schedules: Iterable[ScheduleInfo]) -> list[ScheduleInfo]:
+        """Redact the payloads of schedules for this user."""
+        if "payloads" not in self._user.permissions:
+            return [replace(schedule, payload=None) for schedule in schedules]
+        redactors = await self.refresh()
+        return await asyncio.to_thread(lambda: [redactors.redact_schedule(schedule) for schedule in schedules])
 
     async def redact_journal(
         self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord]
