@@ -12,7 +12,7 @@ from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.celery import canary
 from actorjobs._cli.celery import commands as celery
 from actorjobs._cli.connection import AppArgument
-from actorjobs._cli.deploy import db, topology
+from actorjobs._cli.deploy import db, jobs, topology, workers
 from actorjobs._cli.deploy.check import check
 from actorjobs._cli.deploy.dashboard import dashboard
 from actorjobs._cli.deploy.doctor import doctor
@@ -33,6 +33,8 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 app.add_typer(runs.app, name="runs")
+app.add_typer(jobs.app, name="jobs")
+app.add_typer(workers.app, name="workers")
 app.add_typer(batches.app, name="batches")
 app.add_typer(queues.app, name="queues")
 app.add_typer(limits.app, name="limits")
@@ -107,6 +109,10 @@ def worker(
         typer.Option(min=1, metavar="MB", help="Gracefully restart a process that uses more memory than this (Linux)."),
     ] = None,
     burst: Annotated[bool, typer.Option("--burst", help="Exit when no more runs are due.")] = False,
+    time_limit: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="SECONDS", help="With --burst, shut down gracefully after this time."),
+    ] = None,
     health_port: Annotated[
         int | None,
         typer.Option(min=1, max=MAX_PORT, help="Serve /live and /ready. Each extra process uses the next port."),
@@ -122,6 +128,9 @@ def worker(
 ) -> None:
     """Start a worker that performs runs until it receives SIGTERM or SIGINT."""
     _configure_logs(log_level, log_format)
+    if time_limit is not None and not burst:
+        raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
+    is_supervised = processes > 1 or max_memory is not None
     selected_queues = parse_queues(queues or [])
     ports = {"--health-port": health_port, "--metrics-port": metrics_port}
     for option, base_port in ports.items():
@@ -155,15 +164,24 @@ def worker(
         options = WorkerOptions(
             queues=selected_queues,
             burst=burst,
+            time_limit=None if is_supervised else time_limit,
             health_port=health_port and health_port + index,
             metrics_port=metrics_port and metrics_port + index,
             service_name=get_service_name(app_name),
         )
         return run_worker(runtime, options)
 
-    if processes > 1 or max_memory:
+    if is_supervised:
         raise typer.Exit(
-            run_supervisor(runtime.settings, processes, run_process, build_command, burst=burst, max_memory=max_memory)
+            run_supervisor(
+                runtime.settings,
+                processes,
+                run_process,
+                build_command,
+                burst=burst,
+                time_limit=time_limit,
+                max_memory=max_memory,
+            )
         )
     raise typer.Exit(run_process(0))
 

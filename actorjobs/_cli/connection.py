@@ -28,7 +28,7 @@ AppArgument = Annotated[
 AppOption = Annotated[
     str | None, typer.Option("--app", help="The runtime, as module:attribute. Default: ACTORJOBS_APP, if set.")
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text, also for errors.")]
 
 
 def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]]) -> T:

@@ -48,6 +48,30 @@ def test_list_run_pause_and_resume(shell: Shell, cli: Cli) -> None:
     assert (status, errors.count("\n")) == (2, 1)
 
 
+TENANT_SCHEDULES = """
+async def store_schedules():
+    envelope = welcome.envelope(Mail(email="ada"), tenant="acme")
+    async with runtime.client():
+        await runtime.schedules.declare([aj.Schedule("declared", job=envelope, cron="@daily")])
+        await runtime.schedules.put(aj.Schedule("dynamic", job=envelope, cron="@daily"))
+
+asyncio.run(store_schedules())
+"""
+
+
+def test_list_shows_the_tenant_and_delete_protects_declared_schedules(shell: Shell, cli: Cli) -> None:
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
+        app.write(TENANT_SCHEDULES)
+    assert cli("schedules", "list")[1].count(" acme ") == 2
+    assert cli.json("schedules", "delete", "dynamic") == {"deleted": "dynamic"}
+    assert cli("schedules", "delete", "dynamic")[0] == 2
+    status, _, errors = cli("schedules", "delete", "declared")
+    assert (status, "is declared in code" in errors) == (2, True)
+    assert [schedule["name"] for schedule in cli.json("schedules", "list")] == ["declared"]
+    assert cli("schedules", "delete", "declared", "--force")[0] == 0
+    assert cli.json("schedules", "list") == []
+
+
 @pytest.mark.long
 def test_generated_schedule_can_be_registered(shell: Shell, cli: Cli) -> None:
     created = cli.json("make", "schedule", "reports:generate", "--cron", "*/5 * * * *", "--tz", "Europe/Berlin")

@@ -17,12 +17,15 @@ from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs._cli.stdout import OutputFailed
+from actorjobs._jobs import RunHandle
 from actorjobs._model.principal import acting_as
-from actorjobs._model.run import Envelope
+from actorjobs._model.run import Envelope, Run, RunState
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._support.clock import seconds
 from actorjobs._support.text import plural
-from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
 from actorjobs.telemetry.setup import configure
 
 CHUNK_SIZE = 500
@@ -39,6 +42,13 @@ def dispatch(
     priority: Annotated[int | None, typer.Option(min=0, max=9, help="Runs with a higher priority start first.")] = None,
     key: Annotated[str | None, typer.Option(help="The idempotency key. Cannot be used with --file.")] = None,
     tenant: Annotated[str | None, typer.Option(help="The tenant of the run.")] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for the run and print its result. Exit with status 1 if it fails.")
+    ] = False,
+    timeout: Annotated[
+        float | None,
+        typer.Option(metavar="SECONDS", help="With --wait, exit with status 1 after this time. The run continues."),
+    ] = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -47,13 +57,21 @@ def dispatch(
         raise InvalidOption("Specify either a JSON payload or --file with one payload per line.")
     if file is not None and key is not None:
         raise InvalidOption("--key applies to a single run and cannot be used with --file.")
+    if file is not None and wait:
+        raise InvalidOption("--wait applies to a single run and cannot be used with --file.")
+    if timeout is not None:
+        if not wait:
+            raise InvalidOption("--timeout limits how long the command waits for the run. Add --wait.")
+        seconds(timeout, "--timeout")
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
     overrides = {option: value for option, value in options.items() if value is not None}
     runtime = load_app(app_name)
     telemetry = configure(service_name=get_service_name(app_name))
     try:
         with acting_as(system_user(), via="cli"):
-            if file is None:
+            if wait:
+                _dispatch_and_wait(runtime, name, codec.parse(payload or ""), overrides, timeout, as_json)
+            elif file is None:
                 _dispatch_one(runtime, name, codec.parse(payload or ""), overrides, as_json)
             else:
                 _dispatch_file(runtime, name, file, overrides, as_json)
@@ -71,6 +89,40 @@ def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, 
             print_json({"id": accepted.id, "existing": accepted.existing})
         else:
             print_line(f"run {accepted.id}" + (" (existing)" if accepted.existing else ""))
+
+
+def _dispatch_and_wait(
+    runtime: Runtime, name: str, payload: Any, options: dict[str, Any], timeout: float | None, as_json: bool
+) -> None:
+    """Dispatch a run and print its redacted result, or raise the reason why it has none."""
+    with runtime.client_sync():
+        [handle] = runtime.run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
+        if not as_json:
+            print_error(f"Waiting for run {handle.id}" + (" (existing)." if handle.existing else "."))
+        run, error = runtime.run_sync(partial(_wait, runtime, handle, timeout))
+    with _fall_back_to_stderr(f"Dispatched run {handle.id}."):
+        if as_json:
+            print_json({"id": run.id, "existing": handle.existing, "state": run.state, "result": run.result})
+        elif error is None:
+            print_json(run.result)
+    if error is not None:
+        raise error
+
+
+async def _wait(runtime: Runtime, handle: RunHandle[Any], timeout: float | None) -> tuple[Run, ActorJobsError | None]:
+    """Wait for a run, and return it with the error of `result()`. Both are redacted."""
+    error: ActorJobsError | None = None
+    try:
+        await handle.result(timeout)
+    except (RunFailed, ResultTimeout, ResultInvalid) as caught:
+        error = caught
+    run = await handle.run()
+    while run.state is not RunState.SUCCEEDED and run.replayed_as is not None:  # `result()` follows these too.
+        run = await runtime.runs.get(run.replayed_as)
+    redactor = (await RedactorRegistry(runtime).refresh()).for_run(run)
+    if error is not None:
+        error.args = (redactor.text(str(error)),)
+    return redactor.run(run), error
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -17,7 +16,7 @@ from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._store.records import ScheduleInfo
 
-app = typer.Typer(help="List, run, pause and resume schedules.", no_args_is_help=True)
+app = typer.Typer(help="List, run, pause, resume and delete schedules.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The name of the schedule.")]
 
@@ -53,6 +52,23 @@ def pause(
 def resume(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Resume a paused schedule, starting with its next scheduled time."""
     _print_schedules(app_name, as_json, lambda runtime: _as_list(runtime.schedules.resume(name)))
+
+
+@app.command()
+def delete(
+    name: Name,
+    force: Annotated[
+        bool, typer.Option("--force", help="Delete the schedule even if it was declared in code.")
+    ] = False,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a schedule, but keep its runs."""
+    with_client(app_name, lambda runtime: runtime.schedules.delete(name, force=force))
+    if as_json:
+        print_json({"deleted": name})
+    else:
+        print_line(f"Deleted schedule {name}.")
 
 
 @app.command("next")
@@ -91,12 +107,9 @@ def _print_schedules(
     async def work(runtime: Runtime) -> Sequence[ScheduleInfo]:
         schedules = await fetch(runtime)
         redactors = await RedactorRegistry(runtime).refresh()
-        return [
-            replace(schedule, payload=redactors.for_job(schedule.job, schedule.payload).content(schedule.payload))
-            for schedule in schedules
-        ]
+        return [redactors.redact_schedule(schedule) for schedule in schedules]
 
-    columns = ("schedule", "job", "recurrence", "next", "last", "missed", "status")
+    columns = ("schedule", "job", "tenant", "recurrence", "next", "last", "missed", "status")
     print_list(with_client(app_name, work), columns, _format_row, as_json)
 
 
@@ -104,6 +117,7 @@ def _format_row(schedule: ScheduleInfo) -> Sequence[object]:
     return (
         schedule.name,
         schedule.job,
+        schedule.tenant,
         _format_recurrence(schedule),
         schedule.next_at,
         schedule.last_tick_at,

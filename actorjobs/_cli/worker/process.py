@@ -52,6 +52,7 @@ class WorkerOptions:
 
     queues: Mapping[str, int | None] | None = None
     burst: bool = False
+    time_limit: float | None = None
     health_port: int | None = None
     metrics_port: int | None = None
     service_name: str = "actorjobs"
@@ -177,6 +178,8 @@ class _WorkerProcess:
     async def run(self) -> int:
         self._stop = asyncio.Event()
         self._watch_signals()
+        if self._options.time_limit is not None:
+            asyncio.get_running_loop().call_later(self._options.time_limit, self._on_time_limit)
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
             await self._runtime.open(only=self._options.queues, worker_process=True)
             self._is_started = True
@@ -209,6 +212,11 @@ class _WorkerProcess:
         while os.read(0, 1024):
             pass
         loop.call_soon_threadsafe(self._stop.set)
+
+    def _on_time_limit(self) -> None:
+        if not self._stop.is_set() and not self._is_draining:
+            logger.info("Time limit reached; shutting down: grace period is %g s", self._grace)
+            self._stop.set()
 
     def _on_signal(self) -> None:
         self._signals += 1
@@ -255,9 +263,10 @@ class _WorkerProcess:
     async def _log_backlog(self) -> None:
         backlog = await self._runtime.store.queues.backlog()
         health = self._runtime.health
+        default_reason = "the worker was stopped" if self._stop.is_set() else "run `actorjobs doctor` to find out why"
         for queue in self._runtime.statistics():
             if queue in backlog.queues and (count := backlog.queues[queue].ready):
-                reason = health.get(f"queue {queue}", "run `actorjobs doctor` to find out why")
+                reason = health.get(f"queue {queue}", default_reason)
                 logger.warning("%s left in queue %s: %s", plural(count, "due run"), queue, reason)
 
     async def _drain(self) -> int:

@@ -40,6 +40,7 @@ def run_supervisor(
     command: Callable[[int], list[str]],
     *,
     burst: bool = False,
+    time_limit: float | None = None,
     max_memory: int | None = None,
 ) -> int:
     """Supervise worker processes until a signal arrives, and return the worst status.
@@ -51,6 +52,7 @@ def run_supervisor(
         command: Builds the `actorjobs` arguments for the worker with a given index.
             Used instead of `target` if forking is unsafe.
         burst: Do not replace a process that exits because it has no work left.
+        time_limit: Stop all processes gracefully after this many seconds.
         max_memory: Replace a process that uses more than this many megabytes.
 
     Raises:
@@ -78,7 +80,7 @@ def run_supervisor(
         return parent.fork(lambda: target(index)) if hazard is None else parent.spawn(command(index))
 
     slots = [_Slot(index) for index in range(processes)]
-    return _Supervisor(slots, parent, start, burst=burst, max_memory=max_memory).run()
+    return _Supervisor(slots, parent, start, burst=burst, time_limit=time_limit, max_memory=max_memory).run()
 
 
 @dataclass(slots=True)
@@ -120,12 +122,15 @@ class _Supervisor:
         start: Callable[[int], int],
         *,
         burst: bool,
+        time_limit: float | None,
         max_memory: int | None,
     ) -> None:
         self._slots = slots
         self._parent = parent
         self._start = start
         self._is_burst = burst
+        self._deadline = None if time_limit is None else time.monotonic() + time_limit
+        self._is_out_of_time = False
         self._max_memory = max_memory
         self._notifier = SystemdNotifier()
 
@@ -133,6 +138,7 @@ class _Supervisor:
         # Forked children unwind through this method with SystemExit, so it must not have cleanup code.
         self._notifier.ready(f"Supervisor started: processes={len(self._slots)}")
         while not self._is_finished():
+            self._check_time_limit()
             for slot in self._slots:
                 self._supervise(slot)
             self._recycle_oversized()
@@ -140,22 +146,32 @@ class _Supervisor:
             self._parent.wait(min(POLL_INTERVAL, self._notifier.heartbeat_interval or POLL_INTERVAL))
         return max(slot.status for slot in self._slots)
 
+    def _check_time_limit(self) -> None:
+        if self._deadline is not None and not self._stop_requests and time.monotonic() >= self._deadline:
+            logger.info("Time limit reached; stopping worker processes")
+            self._is_out_of_time = True
+
+    @property
+    def _stop_requests(self) -> int:
+        """The number of signals to forward. The time limit stands in for the first."""
+        return max(self._parent.stop_requests, int(self._is_out_of_time))
+
     def _is_finished(self) -> bool:
         return all(slot.has_usage_error for slot in self._slots) or all(
-            slot.pid is None and (self._parent.stop_requests or not slot.should_run) for slot in self._slots
+            slot.pid is None and (self._stop_requests or not slot.should_run) for slot in self._slots
         )
 
     def _supervise(self, slot: _Slot) -> None:
         """Start the process if it is due, forward signals to it, and reap it on exit."""
         if slot.pid is None:
-            if slot.should_run and not self._parent.stop_requests and time.monotonic() >= slot.restart_at:
+            if slot.should_run and not self._stop_requests and time.monotonic() >= slot.restart_at:
                 slot.pid = self._start(slot.index)
                 slot.signals = 0
                 slot.started_at = time.monotonic()
             return
-        if self._parent.stop_requests and not slot.signals:
+        if self._stop_requests and not slot.signals:
             self._notifier.stopping("Stopping worker processes")
-        slot.stop(self._parent.stop_requests)
+        slot.stop(self._stop_requests)
         pid, status = os.waitpid(slot.pid, os.WNOHANG)
         if pid:
             self._on_exit(slot, exit_status(os.waitstatus_to_exitcode(status)))
@@ -166,7 +182,7 @@ class _Supervisor:
         slot.pid = None
         slot.status = status
         slot.should_run = status != 0 or slot.signals > 0 or not self._is_burst
-        if self._parent.stop_requests or not slot.should_run or slot.signals:
+        if self._stop_requests or not slot.should_run or slot.signals:
             return
         if time.monotonic() - slot.started_at > HEALTHY_AFTER_SECONDS:
             slot.backoff = INITIAL_BACKOFF

@@ -1,0 +1,58 @@
+"""`actorjobs workers`: list the workers of a namespace."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+
+from actorjobs._admin.diagnostics.explain import load_workers
+from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.output import print_list
+from actorjobs._runtime import Runtime
+from actorjobs._store.records import WorkerInfo, WorkerMetadata
+
+app = typer.Typer(help="List the workers.", no_args_is_help=True)
+
+
+@app.command("list")
+def list_workers(app_name: AppOption = None, as_json: JsonOption = False) -> None:
+    """List the active and recently dead workers with their queues and errors."""
+
+    async def load(runtime: Runtime) -> list[WorkerInfo]:
+        return await load_workers(runtime.store, await runtime.store.now())
+
+    workers = sorted(with_client(app_name, load), key=lambda worker: (worker.is_dead, worker.host, worker.id))
+    columns = ("worker", "host", "pid", "queues", "started", "last heartbeat", "status")
+    print_list([_describe(worker) for worker in workers], columns, _format_row, as_json)
+
+
+def _describe(worker: WorkerInfo) -> dict[str, Any]:
+    metadata = worker.metadata or WorkerMetadata()
+    return {
+        "id": worker.id,
+        "host": worker.host,
+        "pid": worker.pid,
+        "is_dead": worker.is_dead,
+        "started_at": worker.started_at,
+        "last_heartbeat_at": worker.last_heartbeat_at,
+        "version": metadata.version,
+        "queues": metadata.queues,
+        "jobs": sorted(metadata.jobs),
+        "errors": {**metadata.startup_errors, **metadata.errors},
+    }
+
+
+def _format_row(worker: dict[str, Any]) -> tuple[object, ...]:
+    queues = ",".join(f"{name}:{concurrency}" for name, concurrency in worker["queues"].items())
+    errors = "; ".join(f"{component}: {error}" for component, error in worker["errors"].items())
+    status = "dead" if worker["is_dead"] else errors or "active"
+    return (
+        worker["id"],
+        worker["host"],
+        worker["pid"],
+        queues,
+        worker["started_at"],
+        worker["last_heartbeat_at"],
+        status,
+    )
