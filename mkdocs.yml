@@ -102,6 +102,7 @@ nav:
       - Recipes:
           - docs/recipes/email.md
           - docs/recipes/webhooks.md
+          - docs/recipes/alerts.md
           - docs/recipes/imports.md
           - docs/recipes/throttled-api.md
           - docs/recipes/approvals.md
