@@ -24,7 +24,8 @@ PUBLIC_API = {
         RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
         RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
         StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced TransactionRolledBack
-        Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain current_context current_tenant job
+        Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain current_context current_tenant
+        inject job
         listener tenant
     """,
     "actorjobs.admin": """
