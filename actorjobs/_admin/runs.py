@@ -177,6 +177,9 @@ class Runs:
         The search is time-limited, so a page can be short or empty even though more
         runs match. Keep requesting pages until `page.cursor` is `None`.
 
+        Payloads, results, and checkpoints of more than 350 KiB as stored are not loaded,
+        unless the criteria include `search` or `payload`. See `Run.omitted`.
+
         Args:
             limit: The maximum number of runs on the page, from 1 to 1,000.
             cursor: The `cursor` of the previous page, or `None` for the first page.
@@ -195,11 +198,21 @@ class Runs:
         _check_search_seconds(search_seconds)
         where = await authorize_filter(self._guard, criteria)
 
+        # The dashboard needs the contents to verify that a search has not matched a secret.
+        omit_large = not (where.search or where.payload)
+
         async def load(size: int, after: str | None) -> RunPage:
-            return await self._store.runs.list(where, limit=size, cursor=after, seconds=search_seconds)
+            return await self._store.runs.list(
+                where, limit=size, cursor=after, seconds=search_seconds, omit_large=omit_large
+            )
+
+        async def may_read(run: Run) -> bool:
+            # The policy may base its decision on an omitted value.
+            [complete] = await self._store.runs.get_each([run.id]) if run.omitted else [run]
+            return isinstance(complete, Run) and await self._guard.may_read(complete)
 
         async def keep(runs: Sequence[Run]) -> Sequence[Run]:
-            return [run for run in runs if await self._guard.may_read(run)]
+            return [run for run in runs if await may_read(run)]
 
         return await (filter_page(load, keep, limit, cursor) if self._guard.is_enabled else load(limit, cursor))
 

@@ -94,7 +94,7 @@ class JobMessage:
             "expires-in": None if envelope.expires_in is None else repr(envelope.expires_in),
             "run-at": None if envelope.run_at is None else envelope.run_at.isoformat(),
             "published-at": now.isoformat(),
-            OPTIONS_HEADER: codec.encode(options, what="options", error=InvalidOption),
+            OPTIONS_HEADER: codec.encode(options, what="options", limit=codec.LIMITS.payload, error=InvalidOption),
         }
         return cls(
             job=envelope.job,

@@ -13,11 +13,12 @@ from actorjobs._codec.error_info import (
 )
 from actorjobs._codec.fingerprint import error_group
 from actorjobs._codec.json_text import TypeCodec, decode, encode, encode_each, parse
-from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, SizeLimits
+from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE, SizeLimits
 
 __all__ = [
     "LIMITS",
     "MAX_DEPTH",
+    "MAX_SIZE",
     "SizeLimits",
     "TypeCodec",
     "clear_frames",

@@ -3,6 +3,9 @@
 `TypeCodec` uses Pydantic to encode and decode the values of a declared type. Throughout
 this module, `what` names the value in error messages, and `error` is the exception
 class to raise for an invalid value.
+
+The functions default to the highest size limit, because they also convert values that a
+job's own `TypeCodec` has already accepted.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import cached_property
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
@@ -22,7 +26,7 @@ from pydantic_core import PydanticSerializationError
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
 from actorjobs._codec.secret_fields import secret_fields
-from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH
+from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE
 from actorjobs._codec.validation_errors import explain
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid
 
@@ -31,9 +35,7 @@ ErrorClass: TypeAlias = type[PayloadInvalid] | type[ResultInvalid] | type[Invali
 """The exception class to raise for an invalid value."""
 
 
-def encode(
-    value: object, *, what: str = "payload", limit: int = LIMITS.payload, error: ErrorClass = PayloadInvalid
-) -> str:
+def encode(value: object, *, what: str = "payload", limit: int = MAX_SIZE, error: ErrorClass = PayloadInvalid) -> str:
     """Serialize a value as JSON text of at most `limit` bytes.
 
     In addition to JSON's own types, dates, times, and UUIDs are written as strings,
@@ -70,7 +72,7 @@ def decode(text: str | bytes) -> Any:
 
 
 def parse(
-    text: str | bytes, *, what: str = "payload", limit: int = LIMITS.payload, error: ErrorClass = PayloadInvalid
+    text: str | bytes, *, what: str = "payload", limit: int = MAX_SIZE, error: ErrorClass = PayloadInvalid
 ) -> Any:
     """Parse untrusted JSON text, such as a file or a command-line argument.
 
@@ -149,10 +151,14 @@ def _reject_invalid(value: object, what: str, error: ErrorClass, *, with_pydanti
 
 
 def _too_large_error(raw: bytes, what: str, limit: int, error: ErrorClass) -> Exception:
-    return error(
-        f"Expected {what} to be at most {limit:,} bytes as JSON, got {len(raw):,}. "
-        "Store the data elsewhere and pass a reference to it."
-    )
+    advice = "Store the data elsewhere and pass a reference to it."
+    if what.endswith(("payload", "result", "checkpoint")):
+        advice = (
+            "Raise the job's max_size= (up to 4 MiB), or store the data elsewhere and pass a reference to it."
+            if len(raw) <= MAX_SIZE
+            else f"A job's max_size= cannot exceed 4 MiB. {advice}"
+        )
+    return error(f"Expected {what} to be at most {limit:,} bytes as JSON, got {len(raw):,}. {advice}")
 
 
 def _write_model(value: object) -> object:
@@ -217,7 +223,7 @@ class TypeCodec:
         """
         self._what = what
         self._error = error
-        self._limit = limit
+        self.limit = limit
         self.annotation = annotation
         self._is_any = annotation is Any or annotation is object
         adapter = _build_adapter(annotation, what)
@@ -228,10 +234,18 @@ class TypeCodec:
         self.secret_names = _secret_names(adapter, what)
         """The names of secret fields at any depth, or `""` for a secret root value."""
 
+    def with_limit(self, limit: int) -> TypeCodec:
+        """Return a codec for the same type that accepts up to `limit` bytes."""
+        if limit == self.limit:
+            return self
+        codec = copy(self)
+        codec.limit = limit
+        return codec
+
     def encode(self, value: object) -> tuple[Any, str]:
         """Serialize an instance and return both its JSON value and its JSON text."""
         if self._is_any:
-            text = encode(value, what=self._what, limit=self._limit, error=self._error)
+            text = encode(value, what=self._what, limit=self.limit, error=self._error)
             written = orjson.loads(text)
             self._check_unchanged(value, written)
             return written, text
@@ -241,7 +255,7 @@ class TypeCodec:
         except Exception as failure:  # Serializers are user code and may raise anything.
             _reject(value, self._what, self._error, with_pydantic=True, reason=_describe_failure(failure))
         if not self._is_trivially_valid(value, written, raw):
-            _check(raw, written, what=self._what, limit=self._limit, error=self._error)
+            _check(raw, written, what=self._what, limit=self.limit, error=self._error)
             if b"null" in raw and not is_trivially_valid(value):  # Pydantic writes NaN as null in an `Any` field.
                 _reject_invalid(value, self._what, self._error, with_pydantic=True)
         received = self.decode(raw)
@@ -260,13 +274,13 @@ class TypeCodec:
         if self._is_any and is_trivially_valid(value, plain_only=True):
             with suppress(TypeError):  # `encode` raises the error again, with its path.
                 raw = orjson.dumps(value)
-                if len(raw) <= self._limit and not _may_contain_nul(raw):
+                if len(raw) <= self.limit and not _may_contain_nul(raw):
                     return raw.decode()
         return self.encode(value)[1]
 
     def _is_trivially_valid(self, value: object, written: object, raw: bytes) -> bool:
         """Check an instance and its JSON value with one traversal. `False` is inconclusive."""
-        if len(raw) > self._limit or _may_contain_nul(raw):
+        if len(raw) > self.limit or _may_contain_nul(raw):
             return False
         if not _may_be_nan_or_deep(raw):
             return True
@@ -308,7 +322,7 @@ class TypeCodec:
 
     def _may_exceed_limits(self, raw: bytes) -> bool:
         """Return `True` if the text is too long or may be nested too deeply."""
-        return len(raw) > self._limit or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH
+        return len(raw) > self.limit or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH
 
     def decode(self, text: str | bytes, *, by_alias: bool | None = False, by_name: bool | None = True) -> Any:
         """Deserialize and validate JSON text that `encode` produced."""
@@ -326,7 +340,7 @@ class TypeCodec:
 
     def adopt(self, value: object) -> Any:
         """Validate an external JSON value, using the model's aliases and strictness."""
-        text = encode(value, what=self._what, limit=self._limit, error=self._error)
+        text = encode(value, what=self._what, limit=self.limit, error=self._error)
         return self.decode(text, by_alias=None, by_name=None)
 
     def json_schema(self) -> dict[str, Any]:

@@ -211,12 +211,16 @@ class Redactor:
 
     def run(self, run: Run) -> Run:
         """Redact a run."""
-        is_known = self._names is not None
+        # Without the payload, its secrets cannot be found in the other fields.
+        is_known = self._names is not None and "payload" not in run.omitted
         fields = {
             name: self.content(getattr(run, name)) if is_known else substitute
             for name, substitute in OTHER_JSON_FIELDS.items()
         }
         errors = tuple(map(self.error, run.errors))
+        if "payload" in run.omitted:
+            omitted = tuple(dict.fromkeys((*run.omitted, "result", *fields)))
+            return replace(run, result=None, errors=errors, omitted=omitted, **fields)
         return replace(run, payload=self.content(run.payload), result=self.content(run.result), errors=errors, **fields)
 
     def attempt(self, attempt: Attempt) -> Attempt:

@@ -7,13 +7,19 @@ from typing import Final
 
 KIB: Final = 1024
 
+MAX_SIZE: Final = 4096 * KIB
+"""The highest `max_size` of a job. Escaped, it fits in MariaDB's 16 MiB packet."""
+
 MAX_DEPTH: Final = 32
 """The maximum JSON nesting depth. Some parsers and databases fail at about 200 levels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeLimits:
-    """The maximum size of each value that is stored with a run."""
+    """The maximum size of each value that is stored with a run.
+
+    A job's `max_size` overrides `payload`, `result`, and `checkpoint`.
+    """
 
     payload: int = 256 * KIB
     constructor_args: int = 16 * KIB

@@ -12,7 +12,7 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields
-from actorjobs._jobs.envelope_validation import validate_envelope
+from actorjobs._jobs.envelope_validation import check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope, new_traceparent, with_inherited_trace
@@ -60,8 +60,11 @@ class DispatchPipeline:
 
             async def accept(outgoing: Envelope) -> Accepted:
                 # An envelope that middleware has replaced is validated like a hand-built envelope.
-                validated = outgoing if outgoing is envelope else check_envelope(outgoing, services.registry)
-                return await self.accept(validated, tx, is_replay=is_replay, skip_middleware=True)
+                if outgoing is not envelope:
+                    check_envelope(outgoing, services.registry)
+                else:  # Its payload may have grown in place.
+                    check_payload_size(outgoing, services.registry.jobs.get(outgoing.job))
+                return await self.accept(outgoing, tx, is_replay=is_replay, skip_middleware=True)
 
             return await wrap_in_middleware(accept, self._middleware)(envelope)
         envelope = complete_envelope(envelope, services.registry)

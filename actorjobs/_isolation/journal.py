@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 
 from pydantic import TypeAdapter
 
-from actorjobs._isolation.messages import MAX_MESSAGE_BYTES, Message
+from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import decode_result_message, encode_result_message
 from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
@@ -29,8 +29,8 @@ from actorjobs.errors import ActorJobsError, InvalidOption
 
 T = TypeVar("T")
 
-PAGE_LENGTH = MAX_MESSAGE_BYTES // 8
-"""The characters of entries per response. JSON escapes can take six bytes for each."""
+PAGE_LENGTH = 2 * 1024 * 1024
+"""The number of characters after which a response takes no more entries."""
 
 
 class Requests(Protocol):

@@ -19,7 +19,8 @@ Message: TypeAlias = dict[str, Any]
 """A JSON object whose `kind` key holds the kind of message."""
 
 HEADER: Final = struct.Struct(">I")
-MAX_MESSAGE_BYTES: Final = 16 * 1024 * 1024
+MAX_MESSAGE_BYTES: Final = 256 * 1024 * 1024
+"""The size limit for a message, which fits a page of runs with the highest `max_size`."""
 
 
 class ProtocolError(Exception):  # This error never leaves the `_isolation` package.

@@ -83,6 +83,7 @@ def build_context(
         _backend=backend,
         _meta=message["meta"],
         _checkpoint=message["checkpoint"],
+        _max_size=definition.max_size,
         batch=None if message["batch"] is None else Batch(message["batch"], dispatcher),
     )
 

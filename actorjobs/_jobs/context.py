@@ -175,6 +175,7 @@ class JobContext(DispatchMixin, Generic[C]):
     """The last checkpoint of an earlier attempt, as JSON text."""
     _actor: Actor | None = None
     """The custom `Actor` that performs this run, if the queue has an actor class."""
+    _max_size: int = codec.LIMITS.checkpoint
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
     _batches: Counter[str] | None = None
@@ -263,13 +264,13 @@ class JobContext(DispatchMixin, Generic[C]):
         """Save a checkpoint, which later attempts can read from `ctx.state`.
 
         Args:
-            **state: JSON-compatible values, up to 256 KiB in total. They replace the
-                previous checkpoint and are not merged with it.
+            **state: JSON-compatible values, up to the job's `max_size` in total. They
+                replace the previous checkpoint and are not merged with it.
 
         Raises:
             PayloadInvalid: The state is too large or cannot be stored as JSON.
         """
-        stored: dict[str, Any] = checkpoint_codec().encode(state)[0]
+        stored: dict[str, Any] = checkpoint_codec(self._max_size).encode(state)[0]
         await self._backend.save_checkpoint(stored)
         self._state = stored
         if self._after_checkpoint is not None:
@@ -392,6 +393,15 @@ class ContextInternals:
         """The run's idempotency key, without the name of a durable step."""
         return self.context._idempotency_key
 
+    @property
+    def max_size(self) -> int:
+        """The size limit for a checkpoint or a step result, in bytes."""
+        return self.context._max_size
+
+    @max_size.setter
+    def max_size(self, limit: int) -> None:
+        self.context._max_size = limit
+
     def redact(self, result: AttemptResult) -> AttemptResult:
         """Redact the secrets that the supervisor knows from the attempt's error."""
         supervisor = self.context._supervisor
@@ -500,5 +510,5 @@ def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:
 
 
 @cache
-def checkpoint_codec() -> codec.TypeCodec:
-    return codec.TypeCodec(Any, what="checkpoint", limit=codec.LIMITS.checkpoint)
+def checkpoint_codec(limit: int) -> codec.TypeCodec:
+    return codec.TypeCodec(Any, what="checkpoint", limit=limit)

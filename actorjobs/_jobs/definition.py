@@ -135,7 +135,7 @@ class Definition(JobSignature):
         if self.upcast is None:
             return json_text
         try:
-            return encode(self.upcast(decode(json_text), version), what="the upcast payload")
+            return encode(self.upcast(decode(json_text), version), what="the upcast payload", limit=self.max_size)
         except PayloadInvalid:
             raise
         except Exception as error:  # User code can raise anything, and its message could expose the payload.

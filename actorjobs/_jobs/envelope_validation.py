@@ -48,6 +48,15 @@ def validate_envelope(envelope: object, definition: Definition | None) -> Envelo
     if envelope.unique is not None:
         unique_digest(envelope)
     if definition is not None and all(after.input_fields is None for after in envelope.after):
-        constructor_args = codec.encode(envelope.constructor_args, what="constructor_args")
-        definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
+        constructor_args = codec.encode(envelope.constructor_args, what="constructor_args", limit=codec.LIMITS.payload)
+        payload = codec.encode(envelope.payload, limit=definition.max_size)
+        definition.decode_payload(payload, constructor_args, version=envelope.version)
+    else:
+        check_payload_size(envelope, definition)
     return envelope
+
+
+def check_payload_size(envelope: Envelope, definition: Definition | None) -> None:
+    """Raise `PayloadInvalid` if the payload exceeds the `max_size` of a known job."""
+    if definition is not None:
+        codec.encode(envelope.payload, limit=definition.max_size)

@@ -55,8 +55,9 @@ class PartialPayloads:
     A link takes its remaining fields from the result of the previous link.
     """
 
-    def __init__(self, annotations: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
+    def __init__(self, annotations: Mapping[str, Any], defaults: Mapping[str, Any], limit: int) -> None:
         self._annotations = annotations
+        self._limit = limit
         self._defaults = defaults
         self._codecs: dict[tuple[frozenset[str], bool], TypeCodec] = {}
 
@@ -114,7 +115,9 @@ class PartialPayloads:
             )
         if (names, allow_untyped) not in self._codecs:
             record = cast("Any", TypedDict)("Fields", {name: self._annotations[name] for name in names})
-            self._codecs[names, allow_untyped] = TypeCodec(record, what="payload", allow_untyped=allow_untyped)
+            self._codecs[names, allow_untyped] = TypeCodec(
+                record, what="payload", limit=self._limit, allow_untyped=allow_untyped
+            )
         return self._codecs[names, allow_untyped]
 
 
@@ -133,7 +136,8 @@ class ModelPayload:
         defaults = {
             name: info.get_default(call_default_factory=True, validated_data={}) for name, info in optional.items()
         }
-        return PartialPayloads({name: info.rebuild_annotation() for name, info in fields.items()}, defaults)
+        annotations = {name: info.rebuild_annotation() for name, info in fields.items()}
+        return PartialPayloads(annotations, defaults, self.codec.limit)
 
     def encode_partial(self, /, **values: Any) -> tuple[Any, tuple[str, ...]]:
         """Encode a subset of the fields. See `PartialPayloads.encode`.
@@ -202,9 +206,8 @@ class ParametersPayload:
     @cached_property
     def partial(self) -> PartialPayloads:
         """The encoder for partial payloads."""
-        return PartialPayloads(
-            {name: param.annotation for name, param in self._signature.parameters.items()}, self._defaults
-        )
+        annotations = {name: param.annotation for name, param in self._signature.parameters.items()}
+        return PartialPayloads(annotations, self._defaults, self.codec.limit)
 
     def is_dict(self, name: str) -> bool:
         """Return `True` if the parameter is annotated as any `dict` or `Mapping`."""

@@ -340,6 +340,9 @@ class Run:
             lacks, or `None`. Values encrypted with that key are omitted. The payload
             and result then contain only their plaintext fields and a `$encrypted`
             marker.
+        omitted: The names of the fields that `Runs.list` left as `None` because their
+            values are large: `payload`, `result`, or `checkpoint`. Use `Runs.get` to
+            read them.
     """
 
     id: str
@@ -390,6 +393,7 @@ class Run:
     meta: Mapping[str, Any]
     corruption: str | None = None
     missing_key: str | None = None
+    omitted: tuple[str, ...] = ()
 
     @property
     def is_blocked(self) -> bool:

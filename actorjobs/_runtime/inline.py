@@ -163,4 +163,5 @@ def _build_context(definition: Definition, envelope: Envelope, app: Any) -> JobC
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
         _backend=LocalBackend(portal_loop()),
         _meta=codec.encode(envelope.meta),
+        _max_size=definition.max_size,
     )

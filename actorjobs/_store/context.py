@@ -4,10 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
-from functools import wraps
+from functools import cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Executable, Table, TextClause, delete, insert, select, text, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Executable,
+    Select,
+    Table,
+    TextClause,
+    case,
+    delete,
+    insert,
+    select,
+    text,
+    type_coerce,
+    update,
+)
 
 from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import Partitions
@@ -19,7 +33,15 @@ from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, first_success_row, is_first_success, row_to_attempt, row_to_run
+from actorjobs._store.sql.rows import (
+    OMITTED,
+    RUN_COLUMNS,
+    Row,
+    first_success_row,
+    is_first_success,
+    row_to_attempt,
+    row_to_run,
+)
 from actorjobs._store.sql.scripts import ScriptResolver
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
@@ -30,6 +52,9 @@ T = TypeVar("T")
 
 MAX_CONCURRENT_REQUESTS = 5
 """The default limit for `StoreContext.requests`: half the connection pool size."""
+
+MAX_LISTED_BYTES = 350 * 1024
+"""The stored size above which lists omit a value. It fits 256 KiB after encryption."""
 
 
 class StoreContext:
@@ -65,6 +90,17 @@ class StoreContext:
         self.scripts = ScriptResolver(namespace)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
+
+    @cached_property
+    def listed_runs(self) -> Select[Any]:
+        """A query for `fetch_runs` that leaves large values in the database."""
+        columns = {column.name: column for column in runs.c} | {
+            column.name: type_coerce(
+                case((self.dialect.byte_length(column) > MAX_LISTED_BYTES, OMITTED), else_=column), column.type
+            ).label(f"listed_{column.name}")
+            for column in runs.c["payload", "result", "checkpoint"]
+        }
+        return select(*columns.values())
 
     def now(self, connection: Connection) -> datetime:
         """Return the current time on the store's clock."""

@@ -57,7 +57,7 @@ class Declaration:
 
 def build_declaration(declared: Sequence[Schedule]) -> Declaration:
     texts = [
-        encode([schedule.name, asdict(schedule.timing), schedule.envelope.model_dump_json(exclude=_PER_RUN_FIELDS)])
+        encode([schedule.name, asdict(schedule.timing)]) + schedule.envelope.model_dump_json(exclude=_PER_RUN_FIELDS)
         for schedule in declared
     ]
     digest = sha256("".join(sorted(texts)).encode()).hexdigest()[:16]

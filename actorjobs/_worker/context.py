@@ -72,6 +72,7 @@ class ContextBuilder:
             _meta=claim.meta,
             _checkpoint=claim.checkpoint,
             _actor=attempt.slot.actor,
+            _max_size=definition.max_size,
         )
         if isinstance(ctx, DurableContext):
             self._add_journal(ctx, attempt, definition)

@@ -14,9 +14,9 @@ from actorjobs._jobs.context import C, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.dispatch.routing import with_step_key
+from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
-from actorjobs._jobs.durable.values import message_codec
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
@@ -109,7 +109,7 @@ class FakeContext(DurableContext[C]):
             _actor=fields.get("actor"),
             batch=fields.get("batch"),
             cancel_reason=fields.get("cancel_reason"),
-            _checkpoint=codec.encode(state, what="state", limit=codec.LIMITS.checkpoint) if state else None,
+            _checkpoint=codec.encode(state, what="state") if state else None,
         )
         self.dispatches: list[Envelope] = []
         self._keys: dict[str, str] = {}
@@ -153,7 +153,7 @@ class FakeContext(DurableContext[C]):
             self.dispatches.append(envelope)
             for result in islice(self._results.get(envelope.job, iter(())), 1):
                 self._outcomes[run_id] = RunOutcome(
-                    RunState.SUCCEEDED, message_codec(result.__class__).encode(result)[0]
+                    RunState.SUCCEEDED, result_codec(result.__class__).with_limit(codec.MAX_SIZE).encode(result)[0]
                 )
         return RunHandle(run_id, job=envelope.job, decode=request.decode, existing=run_id != envelope.id)
 

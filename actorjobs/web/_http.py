@@ -59,25 +59,25 @@ def safe_redirect_path(request: Request, path: str | None) -> str | None:
     return path if is_local else None
 
 
-async def read_body(request: Request) -> bytes:
+async def read_body(request: Request, limit: int = MAX_BODY_BYTES) -> bytes:
     """Read the request body.
 
     Returns:
         The complete body.
 
     Raises:
-        TooLarge: The declared or actual size exceeds `MAX_BODY_BYTES`.
+        TooLarge: The declared or actual size exceeds `limit` bytes.
     """
-    too_large = TooLarge(f"The request body must not exceed {MAX_BODY_BYTES:,} bytes.")
+    too_large = TooLarge(f"The request body must not exceed {limit:,} bytes.")
     declared = request.headers.get("content-length", "").lstrip("0")
-    if declared.isdecimal() and (len(declared) > MAX_DIGITS or int(declared) > MAX_BODY_BYTES):
+    if declared.isdecimal() and (len(declared) > MAX_DIGITS or int(declared) > limit):
         raise too_large
     chunks: list[bytes] = []
     size = 0
     async for chunk in request.stream():
         chunks.append(chunk)
         size += len(chunk)
-        if size > MAX_BODY_BYTES:
+        if size > limit:
             raise too_large
     return b"".join(chunks)
 

@@ -134,6 +134,7 @@ class Job(Generic[P, R, C]):
     version: ClassVar[int] = 1
     messages: ClassVar[Mapping[str, Any] | None] = None
     deadline: ClassVar[Duration | None] = None
+    max_size: ClassVar[int] = LIMITS.payload
     isolation: ClassVar[Isolation | None] = None
     on_lease_loss: ClassVar[OnLeaseLoss] = "cancel"
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
@@ -171,7 +172,7 @@ class Job(Generic[P, R, C]):
                 ctx: The context of the attempt.
 
             Returns:
-                The run's result, which is stored as JSON (up to 256 KiB).
+                The run's result, which is stored as JSON (up to `max_size`).
             """
             raise NotImplementedError(f"{type(self).__name__} does not implement perform().")
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, TypeVar
 
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import running_handler, tenant
 from actorjobs._jobs.durable.context import DurableContext, get_journal
@@ -35,6 +35,8 @@ async def _await_as_handler(definition: Definition | None, ctx: JobContext[Any],
 
 @contextmanager
 def _as_handler(definition: Definition | None, ctx: JobContext[Any]) -> Generator[None]:
+    if definition is not None:
+        ContextInternals(ctx).max_size = definition.max_size
     with ExitStack() as stack:
         if ctx.tenant is not None:
             stack.enter_context(tenant(ctx.tenant))

@@ -166,8 +166,8 @@ def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
     To use durable steps, annotate the context as `DurableContext` instead.
 
     An `async def` handler runs on the event loop, and a `def` handler runs in a thread.
-    Payloads and results are stored as JSON, up to 256 KiB each. Delivery is at least
-    once, so make handlers idempotent.
+    Payloads and results are stored as JSON, up to 256 KiB each unless you set
+    `max_size`. Delivery is at least once, so make handlers idempotent.
 
     Args:
         name: The job name, by convention `category:action`. It has up to 128 characters

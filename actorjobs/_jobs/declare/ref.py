@@ -8,11 +8,12 @@ from typing import Any, Generic, overload
 from pydantic import BaseModel
 from typing_extensions import TypeVar
 
+from actorjobs._codec import LIMITS
 from actorjobs._jobs.declare.signature import is_payload
 from actorjobs._jobs.definition import prefix_errors
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
-from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_options
+from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_max_size, check_options
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import InvalidOption
 
@@ -37,12 +38,18 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
     """
 
     @overload
-    def __init__(self: JobRef[P2, None], name: str, payload: type[P2], result: None, *, queue: str = ...) -> None: ...
+    def __init__(
+        self: JobRef[P2, None], name: str, payload: type[P2], result: None, *, queue: str = ..., max_size: int = ...
+    ) -> None: ...
 
     @overload
-    def __init__(self, name: str, payload: type[P], result: type[R], *, queue: str = ...) -> None: ...
+    def __init__(
+        self, name: str, payload: type[P], result: type[R], *, queue: str = ..., max_size: int = ...
+    ) -> None: ...
 
-    def __init__(self, name: str, payload: Any, result: Any, *, queue: str = DEFAULT_QUEUE) -> None:
+    def __init__(
+        self, name: str, payload: Any, result: Any, *, queue: str = DEFAULT_QUEUE, max_size: int = LIMITS.payload
+    ) -> None:
         """Create a reference.
 
         Args:
@@ -51,9 +58,11 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
             result: The result class, or `None` if the job returns nothing. Use a
                 `RootModel` for types such as `list[int]`.
             queue: The queue to dispatch to.
+            max_size: The job's `max_size` in the other service, in bytes.
 
         Raises:
-            InvalidOption: A name is invalid, or `payload` is not a Pydantic model.
+            InvalidOption: A name or `max_size` is invalid, or `payload` is not a
+                Pydantic model.
         """
         with prefix_errors(check_job_name(name)):
             if not is_payload(payload):
@@ -65,6 +74,7 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
                 payload=ModelPayload(payload),
                 result=result_codec(NoneType if result is None else result),
                 declared=check_options({"queue": queue}),
+                max_size=check_max_size(max_size),
             )
         super().__init__(signature)
 

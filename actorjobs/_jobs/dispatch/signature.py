@@ -68,6 +68,7 @@ class JobSignature:
         declared: The validated run options that the job itself sets.
         script: The handler's import path, or `None` for a `JobRef`.
         version: The current version of the payload format.
+        max_size: The size limit for the payload and the result, in bytes of JSON.
         template: The envelope fields that all runs of the job share.
         returns_none: Whether `None` is a valid result.
         validated: The envelopes that this job has already validated.
@@ -79,6 +80,7 @@ class JobSignature:
     declared: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False)
     script: str | None = None
     version: int = 1
+    max_size: int = LIMITS.payload
     template: Mapping[str, Any] = field(init=False, repr=False)
     returns_none: bool = field(init=False, repr=False)
     validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)
@@ -90,7 +92,9 @@ class JobSignature:
             template["script"] = self.script
         if self.version > 1:
             template["version"] = self.version
-        set_fields(self, template=template, returns_none=_accepts_none(self.result))
+        self.payload.codec = self.payload.codec.with_limit(self.max_size)
+        result = self.result.with_limit(self.max_size)
+        set_fields(self, template=template, result=result, returns_none=_accepts_none(result))
 
     def encode_result(self, value: object) -> str | None:
         """Validate a result and serialize it.

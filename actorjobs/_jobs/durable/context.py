@@ -123,7 +123,8 @@ class DurableContext(JobContext[C]):
             name: The step's identity, which can be used only once per run. In a loop,
                 include the item in the name.
             function: The function to call. A `def` function runs in a thread. The return
-                annotation determines how the result is stored, up to 256 KiB of JSON.
+                annotation determines how the result is stored, up to the job's
+                `max_size`.
             *args: Positional arguments for `function`.
             **kwargs: Keyword arguments for `function`.
 
@@ -317,8 +318,9 @@ class DurableContext(JobContext[C]):
         """Save a checkpoint for the running step, which its later tries read from `state`.
 
         Args:
-            **state: JSON-compatible values, up to 256 KiB in total. They replace the
-                step's previous checkpoint, and are deleted when the step succeeds.
+            **state: JSON-compatible values, up to the job's `max_size` in total. They
+                replace the step's previous checkpoint, and are deleted when the step
+                succeeds.
 
         Raises:
             PayloadInvalid: The state is too large or cannot be stored as JSON.

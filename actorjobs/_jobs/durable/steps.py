@@ -141,7 +141,7 @@ class StepTry:
 
     async def checkpoint(self, state: dict[str, Any]) -> None:
         self._check_running("checkpoint()")
-        stored, text = checkpoint_codec().encode(state)
+        stored, text = checkpoint_codec(ContextInternals(self.journal.ctx).max_size).encode(state)
         self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
         await self.journal.save(self.entry)
         self._state = stored
@@ -180,7 +180,7 @@ class StepTry:
             seq=self.journal.next_seq() if self.recorded is None else self.recorded.seq,
             branch=draft.branch,
             failures=draft.failures,
-            result=returns.encode(returns.conform(value))[1],
+            result=returns.with_limit(ContextInternals(self.journal.ctx).max_size).encode(returns.conform(value))[1],
             error=draft.error,
             hidden_fields=hidden_fields_of(returns),
             started_at=draft.started_at,

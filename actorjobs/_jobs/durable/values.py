@@ -17,13 +17,13 @@ from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import ErrorInfo
-from actorjobs.errors import InvalidOption, StepFailed
+from actorjobs.errors import InvalidOption, ResultInvalid, StepFailed
 
 
 @lru_cache(1000)
 def message_codec(kind: Any) -> codec.TypeCodec:
     """Return a codec that allows untyped values, because the receiver declares the type."""
-    return result_codec(kind, allow_untyped=True)
+    return codec.TypeCodec(kind, what="message", error=ResultInvalid, allow_untyped=True)
 
 
 @lru_cache(1000)

@@ -219,6 +219,12 @@ def _check_messages(value: object, name: str) -> Mapping[str, codec.TypeCodec]:
     }
 
 
+def check_max_size(value: object, name: str = "max_size") -> int:
+    """Validate a job's size limit in bytes."""
+    hint = "The limit is in bytes, up to 4 MiB. Store larger data elsewhere and pass a reference to it."
+    return check_integer(value, name, low=1024, high=codec.MAX_SIZE, hint=hint)
+
+
 def _check_upcast(value: object, name: str) -> Upcast:
     if not callable(value):
         raise InvalidOption(f"{name} must be a function that takes (payload, version), got {describe(value)}.")
@@ -329,6 +335,11 @@ class JobOptions(_SharedOptions, total=False):
 
     When it passes, the handler receives `RunCanceled` and can compensate. This option
     requires a `DurableContext`.
+    """
+    max_size: Annotated[int, check_max_size]
+    """The size limit for the payload, the result, and each step result or checkpoint.
+
+    The limit is in bytes of JSON, from 1 KiB to 4 MiB. Defaults to 256 KiB.
     """
     isolation: Annotated[Isolation | None, check_isolation]
     """Run the handler in a child process, with `"process"` or `Process(...)`.

@@ -222,7 +222,7 @@ def _read_payload(definition: Definition | None, body: bytes, version: int, *, i
     Raises:
         PayloadInvalid: The body is not JSON that can be stored.
     """
-    payload = codec.parse(body or b"{}")
+    payload = codec.parse(body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
     if definition is None or version > definition.version:
         return payload, True
     try:

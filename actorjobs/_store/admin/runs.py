@@ -448,13 +448,14 @@ class RunStore(Repository):
         cursor: str | None,
         oldest_first: bool = False,
         seconds: float | None = None,
+        omit_large: bool = False,
     ) -> RunPage:
         """Return one page of runs in ID order.
 
         After about `seconds` (1 by default), the search returns a partial page with a
-        cursor.
+        cursor. For `omit_large`, see `Run.omitted`.
         """
-        scan = Scan(self._context, where, oldest_first=oldest_first)
+        scan = Scan(self._context, where, oldest_first=oldest_first, omit_large=omit_large)
         return await scan.page(limit=limit, cursor=check_cursor(cursor), seconds=seconds)
 
     async def counts(self, where: RunFilter, *, limit: int, seconds: float | None = None) -> RunCounts:

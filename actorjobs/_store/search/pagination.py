@@ -68,13 +68,16 @@ class Read(Protocol[T_co]):
 class Scan:
     """A time-limited search for matching runs, in ID order."""
 
-    def __init__(self, context: StoreContext, where: RunFilter, *, oldest_first: bool) -> None:
+    def __init__(
+        self, context: StoreContext, where: RunFilter, *, oldest_first: bool, omit_large: bool = False
+    ) -> None:
         if where.error is not None and where.state is None:
             # Error groups only count failing runs.
             where = replace(where, state=FAILING)
         self._context = context
         self._matches = build_condition(context, where)
         self._where = where
+        self._runs = context.listed_runs if omit_large else select(runs)
         self._oldest_first = oldest_first
         self._order = runs.c.id.asc() if oldest_first else runs.c.id.desc()
 
@@ -273,7 +276,7 @@ class Scan:
         return await self._context.requests.read(work)
 
     def _load(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[Run]:
-        query = select(runs).where(*conditions, self._matches).order_by(self._order).limit(remaining)
+        query = self._runs.where(*conditions, self._matches).order_by(self._order).limit(remaining)
         return self._context.fetch_runs(connection, query)
 
     def _count_groups(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[Any]:

@@ -192,6 +192,10 @@ class Dialect(ABC):
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
         """Extract the text at a path of keys and array indexes in a JSON column."""
 
+    def byte_length(self, column: ColumnElement[Any]) -> ColumnElement[int]:
+        """Return the size of a text column's value in bytes."""
+        return func.octet_length(column)
+
     def insert_or_ignore(self, table: Table) -> Any:
         """Build a multi-row `INSERT` that skips rows that already exist."""
         return self.insert_into(table).on_conflict_do_nothing()

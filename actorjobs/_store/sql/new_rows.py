@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, cast
 import orjson
 from sqlalchemy import Double, TextClause, bindparam, text
 
-from actorjobs._codec import decode, encode
+from actorjobs._codec import LIMITS, decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import Envelope, is_run_id
@@ -119,7 +119,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     if envelope.delay and envelope.expires_in is not None and envelope.delay >= envelope.expires_in:
         raise InvalidOption("The run would expire before its delay has elapsed. Increase expires_in.")
     for name in _JSON_COLUMNS:
-        row[name] = encode(row[name], what=name) if row[name] else None
+        row[name] = encode(row[name], what=name, limit=LIMITS.payload) if row[name] else None
     # The dispatch has already validated the payload, but middleware may have changed it in place.
     row["payload"] = encode(envelope.payload)
     row["tenant"] = envelope.tenant or ""

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from datetime import datetime
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias, TypedDict, cast
+from typing import Any, NamedTuple, TypeAlias, TypedDict, TypeVar, cast
 
 import orjson
 from sqlalchemy import Boolean, Double, Integer, Table
@@ -43,6 +43,8 @@ from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs.errors import PayloadInvalid
 
+T = TypeVar("T")
+
 Row: TypeAlias = Mapping[Any, Any]
 """A row, keyed by column name."""
 
@@ -61,6 +63,27 @@ def pack_row(table: Table, row: dict[str, Any], pack: Callable[[str], Any] = to_
         if text := row.get(name):
             row[name] = pack(text)
     return row
+
+
+def max_bytes(values: Iterable[object]) -> int:
+    """Return an upper bound for the UTF-8 size of the strings, without encoding them."""
+    return sum([len(value) * (1 if value.isascii() else 4) for value in values if isinstance(value, str)])
+
+
+def split_by_size(items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
+    """Split items into chunks of at most `limit`. A larger item gets a chunk of its own."""
+    chunk: list[T] = []
+    total = 0
+    for item in items:
+        item_size = size(item)
+        if chunk and total + item_size > limit:
+            yield chunk
+            chunk = []
+            total = 0
+        chunk.append(item)
+        total += item_size
+    if chunk:
+        yield chunk
 
 
 # --- corruption ------------------------------------------------------------------------------------------------------
@@ -310,6 +333,8 @@ because Python compares each of them with every parameter name.
 """
 _JSON_COLUMNS = {name: _JSON_TYPES.get(name, dict) for name in RUN_COLUMNS if isinstance(runs.c[name].type, JsonText)}
 _PLAIN_COLUMNS = [name for name in RUN_COLUMNS if name in _RUN_FIELDS and name not in _JSON_COLUMNS]
+OMITTED = "omitted"
+"""The placeholder for a large value that a query has left out. It is not valid JSON."""
 _FINISHED_AT_FIELDS = {
     RunState.SUCCEEDED: "completed_at",
     RunState.DEAD_LETTERED: "failed_at",
@@ -326,7 +351,13 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str 
     row, corruption = sanitize_row(runs, row)
     values = {name: row[name] for name in _PLAIN_COLUMNS}
     for name, kind in _JSON_COLUMNS.items():
-        value = None if row[name] is None else read_json_column(row, name, kind, corruption)
+        if row[name] is None:
+            value = None
+        elif row[name] == OMITTED:
+            value = None
+            values["omitted"] = (*values.get("omitted", ()), name)
+        else:
+            value = read_json_column(row, name, kind, corruption)
         if type(value) is dict and is_encrypted(row[name]):
             values["missing_key"] = parse_key_id(row[name])
             notice = f"this process lacks the key {values['missing_key']}"

@@ -21,6 +21,7 @@ from typing import Any, TypeAlias, cast
 import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
+from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import RESULT_REJECTED
@@ -192,10 +193,11 @@ class DependencyStore(Repository):
                 decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
             missing = _find_missing_inputs(connection, [run_id for run_id, reason in decisions.items() if not reason])
             decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in missing}
-            payloads, undecryptable = _merge_payloads(
+            payloads, undecryptable, oversized = _merge_payloads(
                 self._context, connection, [run_id for run_id in decisions if not decisions[run_id]]
             )
-            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in undecryptable}
+            skipped = undecryptable.union(oversized)
+            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in skipped}
             decisions |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
             # Read the time last, so that it is not earlier than any change observed above.
             now = self._context.now(connection)
@@ -204,7 +206,7 @@ class DependencyStore(Repository):
             canceled = _start_unique(self._context, connection, free, payloads, now)
             due = _start(connection, free, payloads, now)
             canceled += _cancel(connection, {run_id: reason for run_id, reason in decisions.items() if reason}, now)
-            failed = _fail(connection, missing, now)
+            failed = _fail(connection, missing | oversized, now)
             taken, called = perform_actions(self._context, connection, actions)
             if not (decisions or failed or taken):  # Everything was left to other processes.
                 return UnblockResult()
@@ -397,7 +399,7 @@ def _start_unique(
 def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str, str]:
     """Find the runs that need a result that was not stored.
 
-    Each run's ID maps to the ID of the run that produced the result.
+    Each run's ID maps to the reason why the run fails.
     """
     query = (
         select(dependencies.c.dependent_id, dependencies.c.depends_on_id)
@@ -408,34 +410,35 @@ def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict
             upstream_runs.c.reason == RESULT_REJECTED,
         )
     )
-    return {row.dependent_id: row.depends_on_id for row in connection.execute(query)} if run_ids else {}
+    return {
+        row.dependent_id: f"the required result of run {row.depends_on_id} could not be stored. "
+        "Fix the error recorded on that run, then dispatch the chain again"
+        for row in (connection.execute(query) if run_ids else ())
+    }
 
 
-def _fail(connection: Connection, missing: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Dead-letter runs whose input is missing.
+def _fail(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:
+    """Dead-letter runs whose input is missing or too large.
 
-    The runs keep their dependency, so a retry fails too.
+    The runs keep their dependency, so a retry checks the input again.
     """
-    rows = _lock_blocked(connection, missing)
+    rows = _lock_blocked(connection, reasons)
     for row in rows:
-        reason = (
-            f"the required result of run {missing[row['id']]} could not be stored. "
-            "Fix the error recorded on that run, then dispatch the chain again"
-        )
-        changes.fail(connection, [row], now, reason)
+        changes.fail(connection, [row], now, reasons[row["id"]])
     return [replace(row_to_summary(row), state=RunState.DEAD_LETTERED) for row in rows]
 
 
 def _merge_payloads(
     context: StoreContext, connection: Connection, run_ids: Sequence[str]
-) -> tuple[dict[str, str | None], set[str]]:
+) -> tuple[dict[str, str | None], set[str], dict[str, str]]:
     """Merge the results of dependencies into the payloads of the runs that take them.
 
     Returns:
-        Two values. The first maps each run ID to its new payload in stored form, or to
-            `None` if the payload or the result is corrupt. The second has the IDs of
+        Three values. The first maps each run ID to its new payload in stored form, or
+            to `None` if the payload or the result is corrupt. The second has the IDs of
             the runs that are left to other processes because this process lacks an
-            encryption key.
+            encryption key. The third maps each run whose payload would exceed its
+            `max_size` to the reason why it fails.
     """
     query = (
         select(
@@ -455,6 +458,7 @@ def _merge_payloads(
     )
     payloads: dict[str, str | None] = {}
     undecryptable: set[str] = set()
+    oversized: dict[str, str] = {}
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
     for row in context.fetch_all(connection, query, owners=owners) if run_ids else ():
         run_id = row["dependent_id"]
@@ -463,10 +467,19 @@ def _merge_payloads(
         elif row["input_fields"] is not None:
             try:
                 payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
-                payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
             except (TypeError, ValueError):
                 payloads[run_id] = None
-    return payloads, undecryptable
+                continue
+            definition = context.cipher.jobs.get(row["job"])
+            limit = MAX_SIZE if definition is None else definition.max_size
+            if (size := len(payload.encode())) > limit:
+                oversized[run_id] = (
+                    f"its payload would be {size:,} bytes with the result of run {row['depends_on_id']}, but the "
+                    f"limit is {limit:,}. Raise the max_size= of {row['job']} (up to 4 MiB), then retry this run"
+                )
+            else:
+                payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
+    return payloads, undecryptable, oversized
 
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:

@@ -24,7 +24,7 @@ from actorjobs.web import _actions as actions
 from actorjobs.web._actions import parse_due_time
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import parse_int, read_body
+from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._pages.forms import decode_payload
 from actorjobs.web._pages.limits import set_limit
@@ -164,7 +164,11 @@ class OperationProgress(BaseModel):
 
 
 async def _parse_body(ctx: RequestContext, model: type[Any]) -> Any:
-    raw = await read_body(ctx.request)
+    limit = MAX_BODY_BYTES
+    if "payload" in model.model_fields:
+        # A client that escapes non-ASCII characters sends up to three times the stored size.
+        limit = max([limit, *(4 * ctx.runtime.definition(job).max_size for job in ctx.runtime.job_names)])
+    raw = await read_body(ctx.request, limit)
     try:
         return model.model_validate_json(raw or b"{}")
     except ValidationError as error:

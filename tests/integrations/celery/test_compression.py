@@ -23,7 +23,7 @@ def test_every_kombu_codec_is_decompressed_up_to_the_limit(name: str) -> None:
         return compress(bytes(size), name)[0]
 
     assert decompress(compressed(MAX_BODY_BYTES), name) == bytes(MAX_BODY_BYTES)
-    with pytest.raises(aj.PayloadInvalid, match="exceeds 2 MiB"):
+    with pytest.raises(aj.PayloadInvalid, match="exceeds 16 MiB"):
         decompress(compressed(MAX_BODY_BYTES + 1), name)
     for corrupt in (compressed(1000)[:-2], b"\xff" * 50):
         with pytest.raises(aj.PayloadInvalid, match=f"Cannot decompress the message as {name!r}"):
@@ -42,7 +42,7 @@ async def test_decompression_bomb_is_rejected_with_one_log_line(
     url = request.getfixturevalue(f"{broker}_server")
     name = f"compressed-{uuid4().hex[:12]}"
     received: list[str] = []
-    size = 10 * MAX_BODY_BYTES
+    size = 2 * MAX_BODY_BYTES
     bodies = [compress(json.dumps([[text], {}, {}]), "gzip")[0] for text in ("0" * size, "small")]
     assert len(bodies[0]) * 1000 < size
 

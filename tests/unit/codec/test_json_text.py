@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, RootModel
 
 from actorjobs import _codec as codec
-from actorjobs._codec import LIMITS, MAX_DEPTH
+from actorjobs._codec import LIMITS, MAX_DEPTH, MAX_SIZE
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 
 SECRET = "s3cr3t-hunter2"
@@ -178,11 +178,11 @@ def test_depth_is_not_confused_by_brackets_in_strings_and_many_siblings() -> Non
 
 
 def test_size_is_limited_in_bytes() -> None:
-    max_length = LIMITS.payload - 2
-    assert len(codec.encode("x" * max_length)) == LIMITS.payload
+    max_length = MAX_SIZE - 2
+    assert len(codec.encode("x" * max_length)) == MAX_SIZE
     assert error_message("x" * (max_length + 1)) == (
-        "Expected payload to be at most 262,144 bytes as JSON, got 262,145. "
-        "Store the data elsewhere and pass a reference to it."
+        "Expected payload to be at most 4,194,304 bytes as JSON, got 4,194,305. "
+        "A job's max_size= cannot exceed 4 MiB. Store the data elsewhere and pass a reference to it."
     )
     assert "bytes" in error_message("é" * (max_length // 2 + 1))
     assert "at most 10 bytes" in error_message("0123456789", limit=10)
@@ -202,7 +202,7 @@ def test_caller_chooses_the_error_class_and_value_name() -> None:
     with pytest.raises(ResultInvalid, match=r"^result\.a is of type object, which cannot"):
         codec.encode({"a": object()}, what="result", error=ResultInvalid)
     with pytest.raises(ResultInvalid, match="Expected result to be at most"):
-        codec.encode("x" * LIMITS.result, what="result", error=ResultInvalid)
+        codec.encode("x" * MAX_SIZE, what="result", error=ResultInvalid)
 
 
 class Hostile(UserDict[str, Any]):
@@ -256,7 +256,7 @@ def test_parse_rejects_invalid_json(text: str | bytes) -> None:
         (json.dumps(nested(500)), "more than 32 levels"),
         ('{"a":\n  x}', "Invalid JSON in payload: unexpected character"),
         ('{"a":\n  x}', "at line 2, column 3"),
-        ('"' + "x" * LIMITS.payload + '"', "payload to be at most 262,144 bytes as JSON, got 262,146."),
+        ('"' + "x" * MAX_SIZE + '"', "payload to be at most 4,194,304 bytes as JSON, got 4,194,306."),
         ("[" * 10**7, "payload to be at most 262,144 bytes as JSON, got 10,000,000."),
     ],
 )

@@ -10,12 +10,13 @@ group and then passed as a parameter.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from collections.abc import Generator, Sequence, Sized
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache
 from math import ceil
-from typing import Any, TypeAlias, TypeVar
+from operator import itemgetter
+from typing import Any, TypeAlias
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, Table, TextClause, func, text
@@ -34,9 +35,11 @@ from actorjobs._store.sql.new_rows import NewRun, add_timestamps, bind_types, bu
 from actorjobs._store.sql.rows import (
     NO_FIRST_SUCCESS,
     Row,
+    max_bytes,
     needs_attempt_row,
     pack_row,
     settled_row,
+    split_by_size,
     waiting_row_to_claim,
 )
 from actorjobs._store.sql.syntax import SqlSyntax
@@ -73,14 +76,14 @@ ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used
 )
 
 
-T = TypeVar("T")
 UniqueKey: TypeAlias = tuple[str, str, str | None]
 """A tenant, a job, and either an idempotency key or a unique digest."""
 
-MAX_STATEMENT_SIZE = 4 * 1024 * 1024
-"""The maximum size of a statement, in characters.
+MAX_STATEMENT_SIZE = 3 * 1024 * 1024
+"""The maximum size of the values in a statement with several rows, in bytes.
 
-This is well below the default `max_allowed_packet` of 16 MiB.
+JSON and SQL each escape quotes, so the statement can be four times as large. That still
+fits in the default `max_allowed_packet` of 16 MiB.
 """
 IN_USER_TRANSACTION = "actorjobs_user_transaction"
 """The `info` key that marks a connection as being in the caller's transaction."""
@@ -89,6 +92,7 @@ _IS_SESSION_SUITABLE = """CAST(DATABASE() AS binary) = CAST(:database AS binary)
   AND LOCATE('STRICT_', @@sql_mode) > 0 AND LOCATE('EMPTY_STRING_IS_NULL', @@sql_mode) = 0"""
 """The condition that a caller's session uses the store's database and alters no values."""
 _LOCK_ORDER = ("idempotency_key", "unique_digest", "tenant", "job", "id")
+_get_settled_texts = itemgetter("result", "error", "log")
 _ATTEMPT_FIELDS = (
     *("run_id", "attempt", "outcome", "state", "attempted_at", "ended_at", "owner", "actor", "error", "span_id"),
     "trace_id",
@@ -120,9 +124,7 @@ class MysqlDialect(Dialect):
             key=lambda index: [rows[index][name] or "" for name in _LOCK_ORDER],
         )
         values = {index: (namespace, *rows[index].values()) for index in order}
-        for chunk in _split_by_size(
-            order, lambda index: sum(len(value) for value in values[index] if isinstance(value, str))
-        ):
+        for chunk in split_by_size(order, lambda index: max_bytes(values[index]), MAX_STATEMENT_SIZE):
             for index in _insert(connection, chunk, values):
                 inserted[index] = True
         return inserted
@@ -181,7 +183,7 @@ class MysqlDialect(Dialect):
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
         rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         ordered = sorted(rows, key=lambda row: row["run_id"])
-        for chunk in _split_by_size(ordered, lambda row: len(row["result"] or "") + len(row["error"] or "")):
+        for chunk in split_by_size(ordered, lambda row: max_bytes(_get_settled_texts(row)), MAX_STATEMENT_SIZE):
             ids = sorted({row["run_id"] for row in chunk})
             query = sql.LOCK_RUNNING.format(ids=_placeholders(ids, sql.FROM_DIGITS)) + (
                 "SKIP LOCKED" if skip_locked else ""
@@ -201,18 +203,23 @@ class MysqlDialect(Dialect):
             for row in ended:
                 row |= NO_FIRST_SUCCESS
             if settled:
-                connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(),))
+                large = _take_large_values(settled[0], "result")  # Such a row is alone in its chunk.
+                connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(), large.get("result")))
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
-        texts = ("result", "error", "checkpoint")
-        for chunk in _split_by_size(rows, lambda row: sum(len(row[name] or "") for name in texts)):
+        for chunk in split_by_size(rows, lambda row: max_bytes(row.values()), MAX_STATEMENT_SIZE):
             encoded = [
                 {**row, **{name: row[name] and to_naive(row[name]) for name in ("due_at", "started_at")}}
                 for row in chunk
             ]
+            first = encoded[0]
+            large = _take_large_values(first, "result", "checkpoint")  # Such a row is alone in its chunk.
             connection.exec_driver_sql(sql.SAVE_STEPS, (now, orjson.dumps(encoded).decode(), now))
+            for name, value in large.items():
+                version = (to_digits(first["run_id"]), first["name"], first["attempt"], first["seq"])
+                connection.exec_driver_sql(sql.SET_STEP_VALUE.format(column=name), (value, *version))
         ids = {to_bytes(row["run_id"]) for row in rows}
         names = {row["name"] for row in rows}
         query = sql.SAVED_STEPS.format(ids=_placeholders(ids), names=_placeholders(names))
@@ -370,19 +377,14 @@ def _insert(connection: Connection, indexes: Sequence[int], rows: dict[int, tupl
     return list(indexes)
 
 
-def _split_by_size(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
-    """Split items into chunks that each fit in one statement."""
-    chunk: list[T] = []
-    remaining = MAX_STATEMENT_SIZE
-    for item in items:
-        if chunk and size(item) > remaining:
-            yield chunk
-            chunk = []
-            remaining = MAX_STATEMENT_SIZE
-        chunk.append(item)
-        remaining -= size(item)
-    if chunk:
-        yield chunk
+def _take_large_values(row: dict[str, Any], *names: str) -> dict[str, str]:
+    """Clear and return the values that are too large to be sent inside a JSON array.
+
+    As parameters of a statement of their own, they are escaped only once.
+    """
+    large: dict[str, str] = {name: row[name] for name in names if max_bytes([row[name]]) > MAX_STATEMENT_SIZE}
+    row.update(dict.fromkeys(large))
+    return large
 
 
 def _read_next_due(connection: Connection, where: tuple[str, str], now: datetime) -> ClaimResult:

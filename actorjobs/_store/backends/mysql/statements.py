@@ -148,10 +148,15 @@ ORDER BY d.run_id, d.name
 ON DUPLICATE KEY UPDATE {", ".join(_STEP_ASSIGNMENTS)}
 """
 
+SET_STEP_VALUE = f"""
+UPDATE actorjobs_steps SET {{column}} = %s WHERE run_id = {FROM_DIGITS} AND name = %s AND attempt = %s AND seq = %s
+"""
+
 SAVED_STEPS = """
 SELECT run_id, name, attempt, seq FROM actorjobs_steps WHERE run_id IN ({ids}) AND name IN ({names})
 """
 
+# The second parameter is the result of a single row, if it is too large for the array.
 SETTLE = f"""
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     run_id varchar(36) PATH '$.run_id', state varchar(16) PATH '$.state', failures int PATH '$.failures',
@@ -162,7 +167,7 @@ UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = {_TO_BYTES.format("d.run_id")}
 SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
-  r.result = d.result, r.actor = d.actor, r.span_id = UNHEX(d.span_id), r.trace_id = UNHEX(d.trace_id),
+  r.result = coalesce(%s, d.result), r.actor = d.actor, r.span_id = UNHEX(d.span_id), r.trace_id = UNHEX(d.trace_id),
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished,

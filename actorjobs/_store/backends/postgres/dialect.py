@@ -10,7 +10,7 @@ use different orders deadlock within seconds under load.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache
@@ -71,6 +71,7 @@ from actorjobs._store.sql.rows import (
     Row,
     row_to_claim,
     settled_row,
+    split_by_size,
 )
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
@@ -164,6 +165,11 @@ def _from_text(source: str, column: str, table: Table = runs) -> str:
             return f"{source}.{column}"
 
 
+MAX_STATEMENT_LENGTH = 32 * 1024 * 1024
+"""The maximum length of the JSON values in a statement, in characters.
+
+The server closes the connection if a message exceeds 1 GB.
+"""
 LARGE_VALUE_LENGTH = 1024
 """The length from which a payload or result is sent outside the JSON array of rows.
 
@@ -463,6 +469,10 @@ class PostgresDialect(Dialect):
     def add_runs(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
     ) -> list[bool]:
+        chunks = split_by_size(new, lambda run: len(run[1]["payload"]), MAX_STATEMENT_LENGTH)
+        return [is_added for chunk in chunks for is_added in self._add(connection, namespace, chunk, uniform=uniform)]
+
+    def _add(self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool) -> list[bool]:
         rows: list[dict[str, Any]] = []
         for envelope, row in new[:1] if uniform else new:
             timing = {
@@ -546,20 +556,30 @@ class PostgresDialect(Dialect):
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
-        values = _encode_rows([settled_row(settlement, self.cipher) for settlement in settlements], "result")
+        rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         statement = self._settle_unlocked if skip_locked else self._settle
-        settled: Any = connection.execute(statement, values | self._time_parameters())
-        states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
+        states: dict[tuple[str, int, str], RunState] = {}
+        for chunk in split_by_size(rows, lambda row: len(row["result"] or ""), MAX_STATEMENT_LENGTH):
+            settled: Any = connection.execute(statement, _encode_rows(chunk, "result") | self._time_parameters())
+            states |= {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
 
     def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
-        saved = connection.execute(self._save_steps, {"rows": orjson.dumps(rows).decode()} | self._time_parameters())
+        saved = self._save_rows(connection, self._save_steps, rows)
         return {(run_id, name) for run_id, name in saved}
 
     def save_progress_updates(self, connection: Connection, rows: Sequence[ProgressRow]) -> set[tuple[str, int, str]]:
-        saved = connection.execute(self._save_progress, {"rows": orjson.dumps(rows).decode()} | self._time_parameters())
+        saved = self._save_rows(connection, self._save_progress, rows)
         return {(run_id, attempt, owner) for run_id, attempt, owner in saved}
+
+    def _save_rows(self, connection: Connection, statement: TextClause, rows: Sequence[Row]) -> Iterator[Any]:
+        """Execute a statement for rows with checkpoints or results, and yield its output."""
+        chunks = split_by_size(
+            rows, lambda row: len(row.get("result") or row["checkpoint"] or ""), MAX_STATEMENT_LENGTH
+        )
+        for chunk in chunks:
+            yield from connection.execute(statement, {"rows": orjson.dumps(chunk).decode()} | self._time_parameters())
 
     def now(self, connection: Connection) -> datetime:
         if self._clock.is_virtual:

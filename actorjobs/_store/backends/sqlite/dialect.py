@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Text, case, cast, func
+from sqlalchemy import ColumnElement, Connection, LargeBinary, Text, case, cast, func
 from sqlalchemy.dialects import sqlite
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
@@ -272,6 +272,9 @@ class SqliteDialect(Dialect):
     def mentions(self, column: ColumnElement[Any], substring: str) -> ColumnElement[bool]:
         # SQLite's LIKE already ignores ASCII case, and is twice as fast.
         return column.contains(substring, autoescape=True)
+
+    def byte_length(self, column: ColumnElement[Any]) -> ColumnElement[int]:
+        return func.length(cast(column, LargeBinary))  # `octet_length` requires SQLite 3.43.
 
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
         sql_path = json_path(path)

@@ -195,6 +195,7 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
     if task.acks_late and task.reject_on_worker_lost:
         note(Kind.DIFFERS, "Despite reject_on_worker_lost, the run is dead-lettered if only its child process dies.")
     options = {"queue": quote(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
+    options["max_size"] = "4 * 1024 * 1024"  # Celery has no size limit, so use the highest.
     if priority := run_priority(get_route(task).get("priority", task.priority), get_broker(task.app)):
         options["priority"] = str(priority)
     hard, soft = (getattr(task, name) or task.app.conf[f"task_{name}"] for name in ("time_limit", "soft_time_limit"))
