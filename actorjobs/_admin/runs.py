@@ -45,6 +45,7 @@ from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -351,6 +352,29 @@ class Runs:
         """
         await self._check_allowed("read", run_id)
         return await self._store.runs.attempts(run_id)
+
+    async def logs(self, run_id: str, *, attempt: int | None = None) -> Sequence[LogLine]:
+        """Fetch the lines that a run's handler has logged.
+
+        An attempt's lines are stored when it ends, so a running attempt has none yet.
+        The runtime's `keep_logs` setting determines which lines are kept.
+
+        Args:
+            run_id: The ID of the run.
+            attempt: The number of a single attempt to fetch, starting at 1.
+
+        Returns:
+            The lines of the last 20 attempts that logged anything, oldest first.
+
+        Raises:
+            InvalidOption: `attempt` is not a positive integer.
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
+        if attempt is not None:
+            check_integer(attempt, "attempt", low=1, high=2**31 - 1)
+        await self._check_allowed("read", run_id)
+        return [line for line in await self._store.runs.logs(run_id) if attempt in (None, line.attempt)]
 
     async def history(self, run_id: str) -> Sequence[HistoryEntry]:
         """Fetch the history of a run.

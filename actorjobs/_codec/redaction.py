@@ -18,6 +18,7 @@ from urllib.parse import quote, quote_plus
 from actorjobs._codec.error_info import clip
 from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
 from actorjobs._codec.url_credentials import REDACTED as REDACTED
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 
 UNKNOWN: Final = "Redacted because this job's secret fields are unknown. Start a worker for the job, or use --app."
@@ -226,6 +227,10 @@ class Redactor:
     def attempt(self, attempt: Attempt) -> Attempt:
         """Redact an attempt."""
         return attempt if attempt.error is None else replace(attempt, error=self.error(attempt.error))
+
+    def lines(self, lines: Sequence[LogLine]) -> list[LogLine]:
+        """Redact stored log lines again, because later attempts may have added secrets."""
+        return [replace(line, message=self.text(line.message)) for line in lines]
 
     def entry(self, entry: HistoryEntry) -> HistoryEntry:
         """Redact a history entry."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
@@ -99,6 +99,8 @@ class RunningAttempt:
         self.traceparent = new_traceparent(claim.traceparent) if span is None else span.traceparent
         self.is_cancelable = False
         self.is_on_loop = False
+        self.read_log: Callable[[AttemptResult], Awaitable[str | None]] | None = None
+        """The source of `Settlement.log`, which the `ContextFactory` may set."""
         self._survives_lease = False
         self._span = span
         self._clock = clock
@@ -251,8 +253,8 @@ class RunningAttempt:
         elif isinstance(result, BaseException):
             codec.clear_frames(result)  # The handler was abandoned earlier, so its error is discarded.
 
-    def success(self, definition: Definition, value: Any) -> Settlement:
-        """Return the settlement for a success that the handler commits itself.
+    def success(self, definition: Definition, value: Any) -> AttemptResult:
+        """Return the result for a success that the handler commits itself.
 
         The run may then finish before its handler does, so a lost lease no longer
         cancels the handler.
@@ -262,9 +264,9 @@ class RunningAttempt:
         """
         self._survives_lease = True
         self._completion = AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
-        return self.settlement(self._completion)
+        return self._completion
 
-    def settlement(self, result: AttemptResult) -> Settlement:
+    async def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""
         claim = self.claim
         trace_id = None
@@ -282,4 +284,5 @@ class RunningAttempt:
             seconds=self._clock.monotonic() - self._started_at,
             span_id=self.traceparent[36:52],
             trace_id=trace_id,
+            log=None if self.read_log is None else await self.read_log(result),
         )

@@ -94,7 +94,7 @@ class Executor:
             result = _classify_internal_error(claim, error)
         if result.error is not None:
             result = replace(result, error=await self._redact(claim, result.error))
-        settlement = attempt.settlement(result)
+        settlement = await attempt.settlement(result)
         if span is not None:
             span.end(settlement)
         return settlement

@@ -360,7 +360,7 @@ class GroupCommitWriter:
 
 
 def _without_content(settlement: Settlement, error: ValueRejected) -> Settlement:
-    """Return the settlement without the result or error that the database rejected."""
+    """Return the settlement without the result, error, or log that the database rejected."""
     rejection = ErrorInfo(name="ResultInvalid", message=str(error))
     decision = replace(settlement.decision, reason=settlement.decision.reason or RESULT_REJECTED)
-    return replace(settlement, decision=decision, result=None, error=rejection, span_id=None)
+    return replace(settlement, decision=decision, result=None, error=rejection, span_id=None, log=None)

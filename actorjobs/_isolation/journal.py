@@ -166,10 +166,15 @@ class JournalServer:
             case "load":
                 return await self._load(request["offset"])
             case "save":
-                return await backend.save(_decode(Entry, request["entry"]))
+                entry = _decode(Entry, request["entry"])
+                self._mirror(entry)
+                return await backend.save(entry)
             case "wait":
                 result = await backend.wait(_decode(Wait, request["wait"]))
-                return None if result is None else _encode(result)
+                if result is None:
+                    return None
+                self._mirror(result.entry)
+                return _encode(result)
             case "reject":
                 return await backend.reject(_decode(Entry, request["entry"]), request["reason"])
             case "poll":
@@ -183,9 +188,14 @@ class JournalServer:
             case _:
                 raise KeyError(request["action"])
 
+    def _mirror(self, *entries: Entry) -> None:
+        """Copy entries to the worker's journal, so that the worker can redact their secrets."""
+        self._journal.entries.update({entry.name: entry for entry in entries})
+
     async def _load(self, offset: int) -> Message:
         if offset == 0:
             self._snapshot = await self._backend.load()
+            self._mirror(*self._snapshot.entries)
         page: list[Entry] = []
         length = 0
         for entry in self._snapshot.entries[offset:]:

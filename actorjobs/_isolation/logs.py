@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from actorjobs import _codec as codec
+from actorjobs._jobs.log_capture import is_capture_paused
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -67,7 +68,11 @@ def _to_json_value(value: object) -> object:
 
 
 def replay_record(fields: Mapping[str, Any]) -> None:
-    """Emit a child's log record if its level is enabled in this process."""
+    """Emit a child's log record if its level is enabled in this process.
+
+    Call this in a copy of the run's context.
+    """
+    is_capture_paused.set(True)
     record = logging.makeLogRecord(dict(fields))
     try:
         target = logging.getLogger(record.name)

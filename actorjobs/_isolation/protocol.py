@@ -15,8 +15,9 @@ from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
 from actorjobs._jobs import Batch, Definition, DurableContext, JobContext
-from actorjobs._jobs.context import AttemptBackend
+from actorjobs._jobs.context import AttemptBackend, ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.logs import LogSink
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry
@@ -49,6 +50,7 @@ def encode_attempt_message(
     the child's spans, or `None` if tracing is off.
     """
     retry = definition.retry if claim.retry is None else definition.retry.overridden_by(orjson.loads(claim.retry))
+    keep_logs = ContextInternals(ctx).keep_logs
     return {
         "kind": "run",
         "script": definition.script,
@@ -66,13 +68,20 @@ def encode_attempt_message(
         "is_replay": claim.replay_of is not None,
         "timeout": definition.timeout if claim.timeout is None else claim.timeout,
         "jitter": jitter,
+        "keep_logs": None if keep_logs is None else keep_logs._asdict(),
         "trace": trace,
         "batch": None if ctx.batch is None else ctx.batch.id,
     }
 
 
 def build_context(
-    message: Message, definition: Definition, *, app: Any, backend: AttemptBackend, dispatcher: BatchDispatcher
+    message: Message,
+    definition: Definition,
+    *,
+    app: Any,
+    backend: AttemptBackend,
+    dispatcher: BatchDispatcher,
+    log_sink: LogSink | None,
 ) -> JobContext[Any]:
     """Build the handler's context in the child process."""
     deadline = message["deadline"]
@@ -81,6 +90,7 @@ def build_context(
         deadline=None if deadline is None else datetime.fromisoformat(deadline),
         app=app,
         _backend=backend,
+        _log_sink=log_sink,
         _meta=message["meta"],
         _checkpoint=message["checkpoint"],
         _max_size=definition.max_size,

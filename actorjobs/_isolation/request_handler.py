@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import cache
 from typing import Any
@@ -12,8 +12,10 @@ from pydantic import TypeAdapter
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs import DurableContext, JobContext
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import get_journal
+from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
 from actorjobs.telemetry._tracing.tracer import Tracer
 
@@ -39,6 +41,11 @@ class RequestHandler:
         self._dispatcher = dispatcher
         self._tracer = tracer
         self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
+
+    def keep_line(self, fields: Sequence[Any]) -> None:
+        """Add a line from the child to the attempt's log."""
+        if (sink := ContextInternals(self._ctx).log_sink) is not None:
+            sink.append(RawLine(float(fields[0]), *map(str, fields[1:])))
 
     async def handle(self, request: Message) -> Any:
         """Perform a request, and return its result as a JSON value.

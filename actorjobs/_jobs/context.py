@@ -30,6 +30,7 @@ from actorjobs._jobs.dispatch.request import (
     build_request,
 )
 from actorjobs._jobs.dispatch.routing import RunningHandler, effect_scope, running_handler
+from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
 from actorjobs._model.journal import GENERATED_KEY
@@ -56,7 +57,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 A = ParamSpec("A")
 
-_LOGGER = logging.getLogger("actorjobs.job")
+_LOGGER = logging.getLogger(JOB_LOGGER)
 DURABLE_METHODS = {
     *(name + suffix for name in ("step", "sleep", "wait_for", "wait_any", "now") for suffix in ("", "_sync")),
     *("gather", "branches", "options", "scope", "uuid", "record_step_in"),
@@ -101,6 +102,11 @@ class Supervisor(Protocol):
     @property
     def has_busy_threads(self) -> bool:
         """Whether part of the handler is running in a thread."""
+        ...
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the caller is repeating code that an earlier attempt has run."""
         ...
 
     async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
@@ -172,12 +178,13 @@ class JobContext(DispatchMixin, Generic[C]):
     _meta: str | None = None
     """The run's metadata, as JSON text."""
     _checkpoint: str | None = None
-    """The last checkpoint of an earlier attempt, as JSON text."""
+    """The run's latest checkpoint, as JSON text."""
     _actor: Actor | None = None
     """The custom `Actor` that performs this run, if the queue has an actor class."""
     _max_size: int = codec.LIMITS.checkpoint
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
+    _log_sink: LogSink | None = None
     _batches: Counter[str] | None = None
     """The number of batches that the handler has created, by name and callbacks."""
     _supervisor: Supervisor | None = None
@@ -205,9 +212,10 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def log(self) -> JobLogger:
-        """A logger that adds this attempt's fields to every record.
+        """A logger whose records are kept with this attempt. See `Runs.logs`.
 
-        It writes to the `actorjobs.job` logger. See `JobLogger` for the fields.
+        It works in any thread, and also writes to the `actorjobs.job` logger. See
+        `JobLogger` for the fields that it adds.
         """
         if self._log is None:
             self._log = JobLogger(self)
@@ -270,8 +278,9 @@ class JobContext(DispatchMixin, Generic[C]):
         Raises:
             PayloadInvalid: The state is too large or cannot be stored as JSON.
         """
-        stored: dict[str, Any] = checkpoint_codec(self._max_size).encode(state)[0]
+        stored, text = checkpoint_codec(self._max_size).encode(state)
         await self._backend.save_checkpoint(stored)
+        self._checkpoint = text
         self._state = stored
         if self._after_checkpoint is not None:
             await self._after_checkpoint()
@@ -402,6 +411,29 @@ class ContextInternals:
     def max_size(self, limit: int) -> None:
         self.context._max_size = limit
 
+    @property
+    def checkpoint(self) -> str | None:
+        """The run's latest checkpoint, as JSON text."""
+        return self.context._checkpoint
+
+    @property
+    def keep_logs(self) -> KeepLogs | None:
+        sink = self.context._log_sink
+        return None if sink is None else sink.keep
+
+    @property
+    def log_sink(self) -> LogSink | None:
+        return self.context._log_sink
+
+    def keep_record(self, record: logging.LogRecord) -> None:
+        """Keep a record with the attempt, unless an earlier attempt has logged it too."""
+        sink = self.context._log_sink
+        supervisor = self.context._supervisor
+        # A warning or an error may be the only sign that the repeated code took another path.
+        is_repeated = supervisor is not None and record.levelno < logging.WARNING and supervisor.is_repeating
+        if sink is not None and not is_repeated:
+            sink.append(format_record(record))
+
     def redact(self, result: AttemptResult) -> AttemptResult:
         """Redact the secrets that the supervisor knows from the attempt's error."""
         supervisor = self.context._supervisor
@@ -439,11 +471,33 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
     """The logger adapter returned by `ctx.log`.
 
     It adds `run_id`, `job`, `attempt`, `tenant`, and `trace_id` to every log record.
+    The runtime's `keep_logs` setting, not the logger's level, determines which records
+    are kept with the attempt.
     """
 
     def __init__(self, context: JobContext[Any]) -> None:
         fields = {name: getattr(context, name) for name in ("run_id", "job", "attempt", "tenant", "trace_id")}
         super().__init__(_LOGGER, fields)
+        self._attempt = ContextInternals(context)
+
+    def _is_kept(self, level: int) -> bool:
+        keep = self._attempt.keep_logs
+        return keep is not None and level >= keep.level
+
+    def isEnabledFor(self, level: int) -> bool:
+        """Return whether a record of this level would be kept or emitted."""
+        return self._is_kept(level) or self.logger.isEnabledFor(level)
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Keep a record with the attempt, and emit it if the logger's level allows."""
+        if self._is_kept(level):
+            exc_info = get_exc_info(kwargs["exc_info"]) if kwargs.get("exc_info") else None
+            filename, line_number, *_ = self.logger.findCaller(stacklevel=2)
+            record = logging.LogRecord(self.logger.name, level, filename, line_number, msg, args, exc_info)
+            vars(record).update({**(kwargs.get("extra") or {}), **vars(record)})
+            self._attempt.keep_record(record)
+        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1  # Attribute the record to the caller.
+        super().log(level, msg, *args, **kwargs)
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         """Add the attempt's fields to a logging call.

@@ -128,6 +128,7 @@ class Settlement:
         seconds: The duration of the attempt.
         trace_id: The attempt's trace ID, if it differs from the run's.
         suspension: The state of a durable handler that will be resumed.
+        log: Text to store with the attempt, which the engine does not interpret.
     """
 
     claim: Claim
@@ -141,6 +142,7 @@ class Settlement:
     span_id: str | None = None
     trace_id: str | None = None
     suspension: Suspension | None = None
+    log: str | None = None
 
     @property
     def fence(self) -> Fence:

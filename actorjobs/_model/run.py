@@ -342,7 +342,8 @@ class Run:
             marker.
         omitted: The names of the fields that `Runs.list` left as `None` because their
             values are large: `payload`, `result`, or `checkpoint`. Use `Runs.get` to
-            read them.
+            read them. If the payload is omitted, the CLI and the admin API also omit
+            the fields that could repeat its secrets.
     """
 
     id: str

@@ -52,6 +52,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_key,
     with_step_keys,
 )
+from actorjobs._jobs.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
 from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._jobs.policy import Guard, Policy
@@ -143,6 +144,7 @@ class Runtime(DispatchMixin, Dispatcher):
         middleware: Sequence[Middleware] = (),
         dispatch_middleware: Sequence[DispatchMiddleware] = (),
         observers: Sequence[Observer] = (),
+        keep_logs: bool | str | int = True,
         grace: float | None = None,
         tracer_provider: Any = None,
         clock: Clock | None = None,
@@ -177,6 +179,9 @@ class Runtime(DispatchMixin, Dispatcher):
                 first.
             observers: Callbacks that receive an `Observation` for each event in this
                 runtime.
+            keep_logs: The log records to store with each attempt. `True` keeps
+                `ctx.log` at INFO and above. A level, such as `"INFO"`, keeps all loggers
+                at that level and above. `False` keeps nothing. See `Runs.logs`.
             grace: The grace period for running handlers at shutdown, in seconds.
             tracer_provider: The OpenTelemetry tracer provider. Defaults to the global
                 provider.
@@ -225,6 +230,7 @@ class Runtime(DispatchMixin, Dispatcher):
             app=context,
             schedules=tuple(schedules),
             encryption=encryption,
+            keep_logs=parse_keep_logs(keep_logs),
         )
         self._opened: RuntimeSession | None = None
         self._closing: RuntimeSession | None = None

@@ -38,6 +38,7 @@ from actorjobs._isolation.bootstrap import build_child_setup
 from actorjobs._jobs import Queue, Schedule
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.logs import KeepLogs
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
@@ -119,6 +120,7 @@ class SessionOptions:
     app: AppFactory | None
     schedules: Sequence[Schedule]
     encryption: Keys | None
+    keep_logs: KeepLogs | None
 
 
 def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
@@ -373,6 +375,7 @@ class RuntimeSession:
             app=self.app,
             dispatcher=self._dispatcher,
             save_update=self._writer.progress_updates.put,
+            keep_logs=self._options.keep_logs,
             journal_writer=self._journal_writer,
         )
         return Executor(

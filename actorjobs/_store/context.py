@@ -28,7 +28,17 @@ from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import ADAPTERS, among
-from actorjobs._store.schema.tables import FINISHED_DIGEST, attempts, dependencies, events, messages, runs, steps, waits
+from actorjobs._store.schema.tables import (
+    FINISHED_DIGEST,
+    attempts,
+    attempts_without_logs,
+    dependencies,
+    events,
+    messages,
+    runs,
+    steps,
+    waits,
+)
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
@@ -144,7 +154,7 @@ class StoreContext:
         ]
         attempts_by_run: dict[str, list[Attempt]] = {}
         if ids:
-            query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
+            query = attempts_without_logs.where(among(attempts.c.run_id, ids)).order_by(*attempts.primary_key)
             for row in self.fetch_all(connection, query):
                 attempts_by_run.setdefault(row["run_id"], []).append(row_to_attempt(row, None))
         scripts = {job: self.scripts.resolve(connection, job) for job in {row["job"] for row in rows}}
@@ -152,7 +162,7 @@ class StoreContext:
 
     def fetch_attempt_rows(self, connection: Connection, run: Row) -> Sequence[Row]:
         """Return the finished attempts of a run in order, as rows of `attempts`."""
-        query = select(attempts).where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
+        query = attempts_without_logs.where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
         rows = self.fetch_all(connection, query)
         return [first_success_row(run)] if not rows and is_first_success(run) else rows
 

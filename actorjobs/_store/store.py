@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from actorjobs._store.admin.audit import AuditStore
 from actorjobs._store.admin.bulk_operations import OperationStore
 from actorjobs._store.admin.key_rotation import Rotator
+from actorjobs._store.admin.logs import LogLimitHook
 from actorjobs._store.admin.privacy import PrivacyStore
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._store.admin.sessions import SessionStore
@@ -87,7 +88,7 @@ class Store:
             context,
             user_transactions,
             claimer=PartitionClaimer(context, key_locks),
-            hooks=[BreakerHook(context, key_locks), SuspensionHook(context)],
+            hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook()],
             resolve_conflict=yield_to_newer_run,
         )
         self.workers = Workers(context)

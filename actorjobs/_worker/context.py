@@ -6,16 +6,22 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
-from actorjobs._jobs.durable.context import DurableContext, attach_journal
-from actorjobs._jobs.durable.journal import JournalOptions
+from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_journal
+from actorjobs._jobs.durable.journal import JournalOptions, build_redactor, group_by_hidden_fields
+from actorjobs._jobs.log_capture import install_capture
+from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim
+from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, RunState, parse_batch_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.engine.attempts import ProgressUpdate
@@ -28,7 +34,7 @@ logger = logging.getLogger("actorjobs.worker")
 
 
 class ContextBuilder:
-    """The engine's `ContextFactory`, which adds batches, journals, and checkpoints."""
+    """The engine's `ContextFactory`, which adds batches, journals, checkpoints, and logs."""
 
     def __init__(
         self,
@@ -38,13 +44,17 @@ class ContextBuilder:
         dispatcher: BatchDispatcher,
         save_update: Callable[[ProgressUpdate], Awaitable[bool]],
         journal_writer: JournalWriter,
+        keep_logs: KeepLogs | None,
     ) -> None:
         self._services = services
         self._app = app
         self._dispatcher = dispatcher
         self._save_update = save_update
         self._journal_writer = journal_writer
+        self._keep_logs = keep_logs
         self._loop = asyncio.get_running_loop()
+        if keep_logs is not None and keep_logs.all_loggers:
+            install_capture()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
         claim = attempt.claim
@@ -55,6 +65,11 @@ class ContextBuilder:
             loop=self._loop,
             save_update=self._save_update,
         )
+        sink = None
+        if self._keep_logs is not None:
+            log = AttemptLog()
+            sink = LogSink(self._keep_logs, log.append)
+            attempt.read_log = partial(_encode_log, log, attempt, definition)
         ctx = (DurableContext if definition.is_durable else JobContext)(
             run_id=claim.run_id,
             job=claim.job,
@@ -73,6 +88,7 @@ class ContextBuilder:
             _checkpoint=claim.checkpoint,
             _actor=attempt.slot.actor,
             _max_size=definition.max_size,
+            _log_sink=sink,
         )
         if isinstance(ctx, DurableContext):
             self._add_journal(ctx, attempt, definition)
@@ -108,6 +124,35 @@ class ContextBuilder:
         return None
 
 
+async def _encode_log(
+    log: AttemptLog, attempt: RunningAttempt, definition: Definition, result: AttemptResult
+) -> str | None:
+    """Redact and encode the lines so far, or return `None` if there are none.
+
+    Redaction waits until now, because a handler may log a value before it returns the
+    value in a secret field.
+    """
+    if not log:
+        return None
+    claim = attempt.claim
+    try:
+        ctx = attempt.ctx
+        texts = group_by_hidden_fields(get_journal(ctx).entries.values() if isinstance(ctx, DurableContext) else ())
+        texts[definition.hidden_fields] += (claim.payload, claim.constructor_args, result.value)
+        texts[definition.hidden_fields - {""}] += (claim.meta, claim.checkpoint, ContextInternals(ctx).checkpoint)
+        lines = log.lines()
+        length = sum(len(text or "") for group in texts.values() for text in group)
+        length += sum(len(line.message) + len(line.traceback) for line in lines)
+
+        def encode() -> str:
+            return encode_lines(lines, build_redactor(texts).text)
+
+        return encode() if length < LARGE_PAYLOAD_LENGTH else await asyncio.to_thread(encode)
+    except Exception:  # The outcome of the attempt must not depend on its log.
+        logger.exception("Failed to store the log of run %s (%s)", claim.run_id, claim.job)
+        return None
+
+
 @frozen
 class StoreBackend:
     """The backend for an attempt's fenced writes: progress and checkpoints."""
@@ -127,7 +172,7 @@ class StoreBackend:
         await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        settlement = self.attempt.success(self.definition, result)
+        settlement = await self.attempt.settlement(self.attempt.success(self.definition, result))
         if await self.services.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
             raise LeaseLost(
                 f"Run {settlement.claim.run_id} is now owned by another worker. Do not commit the transaction."

@@ -11,16 +11,12 @@ from typing import Any, Final, TextIO
 from opentelemetry import trace
 
 from actorjobs._jobs import running_context
+from actorjobs._jobs.logs import FIELDS, STANDARD_ATTRIBUTES
 from actorjobs._support.text import escape_unprintable
 
 __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 
 FORMATS: Final = ("text", "json")
-
-FIELDS: Final = ("run_id", "job", "attempt", "tenant", "trace_id", "span_id")
-"""The attributes that are added to log records while a handler runs."""
-
-_STANDARD_ATTRIBUTES: Final = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"})
 
 
 class AttemptFilter(logging.Filter):
@@ -111,9 +107,7 @@ class JsonFormatter(logging.Formatter):
             "process": record.process,
         }
         extra = {
-            name: value
-            for name, value in vars(record).items()
-            if name not in _STANDARD_ATTRIBUTES and value is not None
+            name: value for name, value in vars(record).items() if name not in STANDARD_ATTRIBUTES and value is not None
         }
         values = {**extra, **values}
         if record.exc_info:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
+from itertools import groupby
 from typing import Annotated, Any
 
 import orjson
@@ -28,6 +29,7 @@ from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MessageRecord, RunKey, StepKind, StepRecord, StepState
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 from actorjobs._runtime import Explanation, Runs, Runtime
 from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry, redact_runs
@@ -138,6 +140,40 @@ def show(
         rows = [(child.id, child.job, child.state) for child in children]
         print_table("Child runs (newest first)", ("run", "job", "state"), rows)
     print_traceback(run)
+
+
+@app.command()
+def logs(
+    run_id: RunId,
+    attempt: Annotated[int | None, typer.Option(min=1, help="Show only this attempt.")] = None,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the lines that a run has logged, oldest first.
+
+    The lines of an attempt are stored when the attempt ends.
+    """
+
+    async def work(runtime: Runtime, run_id: str) -> Sequence[LogLine]:
+        runs = runtime.runs
+        lines = await runs.logs(run_id, attempt=attempt)
+        redactors = await RedactorRegistry(runtime).refresh()
+        redactor = redactors.for_journal(await runs.get(run_id), await runs.steps(run_id), await runs.messages(run_id))
+        return redactor.lines(lines)
+
+    lines = with_run(app_name, run_id, work)
+    if as_json:
+        print_json(lines)
+        return
+    if not lines:
+        print_line("No logs. An attempt's lines are stored when it ends, if it wrote any to ctx.log.")
+    for number, group in groupby(lines, lambda line: line.attempt):
+        print_line(f"Attempt {number}")
+        for line in group:
+            first, *rest = line.message.split("\n")
+            print_line(f"  {line.at:%Y-%m-%d %H:%M:%S}Z {line.level} {line.logger}: {first}")
+            for text in rest:
+                print_line(f"    {text}")
 
 
 def print_run(

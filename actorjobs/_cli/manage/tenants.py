@@ -85,7 +85,7 @@ def cancel(
 def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> None:
     """Write a tenant's runs to standard output as JSON Lines.
 
-    Each run includes its attempts, steps, messages and history. Messages that were sent
+    Each run includes its attempts, steps, messages, history and logs. Messages sent
     to a key that no run has yet follow on their own lines.
     """
     if dry_run:

@@ -39,6 +39,8 @@ from actorjobs._jobs import Definition, DurableContext, JobContext, get_definiti
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
+from actorjobs._jobs.log_capture import install_capture
+from actorjobs._jobs.logs import KeepLogs, LogSink
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid
@@ -159,7 +161,14 @@ class Child:
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         backend = PipeJournal(requests, datetime.fromisoformat(message["claimed_at"]))
         inserted_at = datetime.fromisoformat(message["inserted_at"])
-        ctx = build_context(message, definition, app=self._app, backend=PipeBackend(requests), dispatcher=dispatcher)
+        ctx = build_context(
+            message,
+            definition,
+            app=self._app,
+            backend=PipeBackend(requests),
+            dispatcher=dispatcher,
+            log_sink=self._open_log_sink(message),
+        )
         if isinstance(ctx, DurableContext):
             backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, inserted_at))
         if tracer is not None:
@@ -187,6 +196,16 @@ class Child:
             elapsed=(backend.now() - (internals.last_progress_at or inserted_at)).total_seconds(),
         )
         return internals.redact(classify(result, None, budget))
+
+    def _open_log_sink(self, message: Message) -> LogSink | None:
+        """Return a sink that sends each line immediately, because a timeout kills the child."""
+        if message["keep_logs"] is None:
+            return None
+        keep = KeepLogs(**message["keep_logs"])
+        if keep.all_loggers:
+            install_capture()
+        run = message["run"]
+        return LogSink(keep, lambda line: self._pipe.send({"kind": "line", "run": run, "line": tuple(line)}))
 
     def _get_tracer(self, message: Message) -> Tracer | None:
         """Return a tracer for spans under the attempt, if the worker is tracing."""

@@ -292,6 +292,9 @@ class ChildProcess:
                     self._result.set_result(decode_result_message(message))
                 case "request":
                     self._start_request(message, self._handler if message["run"] == self._runs else None)
+                case "line":
+                    if self._handler is not None and message["run"] == self._runs:
+                        self._handler.keep_line(message["line"])
                 case "log":
                     variables = Context() if self._handler is None else self._handler.variables.copy()
                     # Use the run's context, so that log filters can attribute the record to the run.

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -126,6 +126,8 @@ class Journal:
         self._root = Branch(self.gate)
         self._seq = 0
         self._steps: set[str] = set()
+        self._unreached: set[str] = set()
+        """The names of the loaded entries that the handler has yet to reach."""
         self._repeats: dict[str, tuple[int, Branch]] = {}
         """The number of uses of each sleep or wait name, and the branch of the last use."""
         self._is_cancel_requested = False
@@ -339,15 +341,17 @@ class Journal:
     def redact(self, error: ErrorInfo) -> ErrorInfo:
         """Redact the secrets of the payload, step results, and messages from an error."""
         options = self.options
-        texts = defaultdict[frozenset[str], list[str | None]](list)
+        texts = group_by_hidden_fields(self.entries.values())
         if options.definition is not None:
             texts[options.definition.hidden_fields] += (options.payload, options.constructor_args)
-        for entry in self.entries.values():
-            texts[frozenset(_parse([entry.hidden_fields])[0] if entry.hidden_fields else ())].append(entry.result)
-            texts[frozenset()].append(entry.checkpoint)
         for names, group in texts.items():
             error = Redactor(names, *_parse(group)).recorded_error(error)
         return error
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the caller is between operations, ahead of a recorded operation."""
+        return bool(self._unreached) and isinstance(effect_scope.get(), Branch)
 
     # Names and branches
 
@@ -442,7 +446,9 @@ class Journal:
         """
         entry = self.entries.get(name)
         if entry is None:
+            self._unreached.clear()  # The remaining entries may belong to steps that no longer exist.
             return None
+        self._unreached.discard(name)
         if entry.kind != kind:
             self.gate.refuse(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
         if entry.state == PENDING:
@@ -494,6 +500,7 @@ class Journal:
         except EncryptionKeyMissing as error:
             self.gate.abort(error)
         self.entries = {entry.name: entry for entry in snapshot.entries}
+        self._unreached = set(self.entries)
         self.unchanged = dict(snapshot.unchanged)
         self.changed_at = snapshot.changed_at
         # The death of a child process is recorded as a failure, but it cuts off steps too.
@@ -560,6 +567,21 @@ def next_payload(definition: Definition, request: ContinueAsNew) -> Any:
 
 def _dead_letter(error: ErrorInfo) -> AttemptResult:
     return AttemptResult(outcome=Outcome.FAILED, permanent=True, error=error)
+
+
+def group_by_hidden_fields(entries: Iterable[Entry]) -> defaultdict[frozenset[str], list[str | None]]:
+    """Group the JSON values of journal entries by the names of their secret fields."""
+    texts = defaultdict[frozenset[str], list[str | None]](list)
+    for entry in entries:
+        texts[frozenset(_parse([entry.hidden_fields])[0] if entry.hidden_fields else ())].append(entry.result)
+        texts[frozenset()].append(entry.checkpoint)
+    return texts
+
+
+def build_redactor(texts: Mapping[frozenset[str], list[str | None]]) -> Redactor:
+    """Return a redactor for JSON values that are grouped by their secret fields."""
+    secrets = (Redactor(names, *_parse(group)).secrets for names, group in texts.items())
+    return Redactor(frozenset(), secrets=frozenset[str]().union(*secrets))
 
 
 def _parse(texts: list[str | None]) -> list[Any]:

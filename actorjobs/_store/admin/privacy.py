@@ -68,7 +68,7 @@ SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
 }
 """Each record kind's identifying column and the columns that can hold personal data."""
 RUN_DETAIL_COLUMNS: Final[Mapping[Table, Sequence[str]]] = {
-    attempts: ("error",),
+    attempts: ("error", "log"),
     steps: ("name", "result", "error", "checkpoint", "source"),
     waits: ("source",),
     messages: ("name", "value", "key", "reason"),

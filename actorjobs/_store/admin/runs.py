@@ -10,6 +10,7 @@ from sqlalchemy import ColumnElement, Connection, bindparam, delete, func, selec
 
 from actorjobs._codec.encryption import ENCRYPTED, is_encrypted
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, advance
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     After,
@@ -21,6 +22,7 @@ from actorjobs._model.run import (
     RunState,
     Transition,
 )
+from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.records import RunCounts, RunPage, RunSummary
 from actorjobs._store.schema.columns import among
@@ -249,6 +251,14 @@ class RunStore(Repository):
             return run, []
         ended = [row_to_attempt(row, run.trace_id) for row in context.fetch_attempt_rows(connection, run_row)]
         return run, [*ended, current_attempt(run)] if run.state is RunState.RUNNING else ended
+
+    @reads
+    def logs(self, connection: Connection, run_id: str) -> Sequence[LogLine]:
+        """Return the log lines of the run's finished attempts, oldest first."""
+        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, runs.c.id == str(run_id))
+        if connection.execute(query).first() is None:
+            raise self._context.not_found(run_id)
+        return fetch_logs(self._context, connection, str(run_id))
 
     @reads
     def history(self, connection: Connection, run_id: str) -> Sequence[HistoryEntry]:

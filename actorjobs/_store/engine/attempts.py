@@ -15,7 +15,15 @@ from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
-from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, attempts, runs, workers
+from actorjobs._store.schema.tables import (
+    RUNNING_SQL,
+    WAITING_SQL,
+    as_indexed,
+    attempts,
+    attempts_without_logs,
+    runs,
+    workers,
+)
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, sanitize_row
@@ -286,7 +294,7 @@ def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> di
     A settlement is already recorded if its commit succeeded but the response was lost.
     """
     ids = [settlement.fence.run_id for settlement in rejected]
-    rows = connection.execute(select(attempts).where(attempts.c.run_id.in_(ids)))
+    rows = connection.execute(attempts_without_logs.where(attempts.c.run_id.in_(ids)))
     recorded = {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
     query = select(runs.c.id, runs.c.attempt, runs.c.state, runs.c.claimed_by).where(runs.c.id.in_(ids))
     for run in filter(is_first_success, connection.execute(query).mappings()):

@@ -13,7 +13,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from sqlalchemy import BigInteger, Column, ColumnElement, Double, Index, Integer, MetaData, SmallInteger, Table, text
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Double,
+    Index,
+    Integer,
+    MetaData,
+    SmallInteger,
+    Table,
+    select,
+    text,
+)
 
 from actorjobs._store.schema.columns import (
     NIL_ID,
@@ -96,11 +108,11 @@ LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
 ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
 IN_BATCH_SQL = "batch IS NOT NULL"
 
-IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL)"
+IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL AND {0}.log IS NULL)"
 """The condition that the settlement `{0}` is recorded in the run's own row.
 
 Most runs succeed at once, and the row of a succeeded run never changes its attempt. A
-success has an error if its result was rejected.
+success has an error if its result was rejected, and a log if its handler logged.
 """
 
 RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2"
@@ -273,7 +285,11 @@ attempts = Table(
     Column("error", LongText),
     Column("span_id", SpanId),
     Column("trace_id", TraceId),
+    Column("log", LongText),
 )
+
+attempts_without_logs = select(*(column for column in attempts.c if column.name != "log"))
+"""The query for attempts. Logs are large, so they are read only on request."""
 
 steps = Table(
     "actorjobs_steps",

@@ -26,7 +26,7 @@ R = TypeVar("R", bound=Mapping[str, Any])
 
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_runs": ("payload", "constructor_args", "meta", "fingerprint", "checkpoint", "progress", "result"),
-    "actorjobs_attempts": ("error",),
+    "actorjobs_attempts": ("error", "log"),
     "actorjobs_steps": ("result", "error", "checkpoint"),
     "actorjobs_messages": ("value",),
     "actorjobs_schedules": ("envelope",),

@@ -259,6 +259,7 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "reason": decision.reason,
         "result": settlement.result,
         "error": None if error is None else encode_error(error),
+        "log": settlement.log,
         "actor": settlement.actor,
         "started_after": settlement.started_after,
         "span_id": settlement.span_id,
@@ -266,8 +267,8 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "error_group": None if error is None else error_group(claim.job, error),
         "ends_expiry": settlement.ends_expiry,
     }
-    if cipher.keys is not None and (row["result"] or row["error"]):
-        row |= {name: cipher.encrypt(claim.job, claim.run_id, row[name], name) for name in ("result", "error")}
+    if cipher.keys is not None and (row["result"] or row["error"] or row["log"]):
+        row |= {name: cipher.encrypt(claim.job, claim.run_id, row[name], name) for name in ("result", "error", "log")}
     return row
 
 
@@ -282,7 +283,7 @@ def is_first_success(row: Row) -> bool:
 
 def needs_attempt_row(settled: Row) -> bool:
     """Evaluate the negation of `IN_RUN_ROW_SQL` for a `settled_row`."""
-    return not is_first_success(settled) or settled["error"] is not None
+    return not is_first_success(settled) or settled["error"] is not None or settled["log"] is not None
 
 
 def first_success_row(run: Row) -> Row:

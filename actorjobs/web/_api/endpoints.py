@@ -5,6 +5,7 @@ The docstrings of the handlers and models appear in the OpenAPI document.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, Literal, TypeAlias, cast
@@ -16,6 +17,7 @@ from starlette.responses import Response
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.runs import MAX_PAGE_SIZE
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts
@@ -216,6 +218,16 @@ async def get_history(ctx: RequestContext) -> Any:
     ]
 
 
+async def get_logs(ctx: RequestContext) -> Any:
+    """Get the lines that a run's finished attempts have logged, oldest first."""
+    require(ctx.user, "payloads")
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    runs = ctx.runtime.runs
+    lines = await runs.logs(run.id, attempt=parse_int(ctx.query("attempt")) if ctx.query("attempt") else None)
+    redactor = await ctx.redactor.for_run(run, await runs.steps(run.id), await runs.messages(run.id))
+    return await asyncio.to_thread(redactor.lines, lines)
+
+
 async def explain_run(ctx: RequestContext) -> Any:
     """Explain why a run is not running.
 
@@ -400,6 +412,13 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint(method="GET", path="/operations/{id}", handler=get_operation, response_type=OperationProgress),
     Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run),
     Endpoint(method="GET", path=_RUN_PATH + "/history", handler=get_history, response_type=list[HistoryEntry]),
+    Endpoint(
+        method="GET",
+        path=_RUN_PATH + "/logs",
+        handler=get_logs,
+        response_type=list[LogLine],
+        query={"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")},
+    ),
     Endpoint(method="GET", path=_RUN_PATH + "/explain", handler=explain_run, response_type=ExplanationResponse),
     Endpoint(
         method="POST", path=_RUN_PATH + "/replay", handler=replay_run, response_type=DispatchResponse, body=ReplayBody

@@ -198,7 +198,7 @@ async def search_runs(
 
 
 async def show_run(ctx: RequestContext) -> Response:
-    """Render a run with its timeline, errors, journal, messages, payload and history."""
+    """Render a run with its timeline, errors, journal, messages, logs, payload and history."""
     run = await ctx.data.run(ctx.request.path_params["id"])
     runs = ctx.runtime.runs
     scope = ctx.user.scope
@@ -233,6 +233,7 @@ async def show_run(ctx: RequestContext) -> Response:
         summary=summarize_payload(redacted.payload, labels.display_fields(run.job)) if can_read else [],
         attempts=attempts,
         resumptions=resumptions,
+        logs=await asyncio.to_thread(redactor.lines, await runs.logs(run.id)) if can_read else [],
         error=redacted.errors[-1] if redacted.errors and run.state is not RunState.SUCCEEDED else None,
         journal=await ctx.redactor.redact_journal(run, steps, messages),
         open_entries={entry.name for entry in open_entries},

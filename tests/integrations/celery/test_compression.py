@@ -23,7 +23,7 @@ def test_every_kombu_codec_is_decompressed_up_to_the_limit(name: str) -> None:
         return compress(bytes(size), name)[0]
 
     assert decompress(compressed(MAX_BODY_BYTES), name) == bytes(MAX_BODY_BYTES)
-    with pytest.raises(aj.PayloadInvalid, match="exceeds 16 MiB"):
+    with pytest.raises(aj.PayloadInvalid, match="exceeds 8 MiB"):
         decompress(compressed(MAX_BODY_BYTES + 1), name)
     for corrupt in (compressed(1000)[:-2], b"\xff" * 50):
         with pytest.raises(aj.PayloadInvalid, match=f"Cannot decompress the message as {name!r}"):
@@ -42,7 +42,7 @@ async def test_decompression_bomb_is_rejected_with_one_log_line(
     url = request.getfixturevalue(f"{broker}_server")
     name = f"compressed-{uuid4().hex[:12]}"
     received: list[str] = []
-    size = 2 * MAX_BODY_BYTES
+    size = 10 * MAX_BODY_BYTES
     bodies = [compress(json.dumps([[text], {}, {}]), "gzip")[0] for text in ("0" * size, "small")]
     assert len(bodies[0]) * 1000 < size
 
@@ -70,7 +70,7 @@ async def test_decompression_bomb_is_rejected_with_one_log_line(
             assert await requeue_rejected([name], url=url) == {name: 1}
             assert tracemalloc.get_traced_memory()[1] < size / 2
             [line] = lines()
-            assert "exceeds 2 MiB" in line
+            assert "exceeds 8 MiB" in line
             assert received == ["small"]
             # Read the message the way a Celery worker would.
             requeued: Any = Queue(name, channel=channel, no_declare=True).get(no_ack=True)

@@ -257,7 +257,7 @@ def test_parse_rejects_invalid_json(text: str | bytes) -> None:
         ('{"a":\n  x}', "Invalid JSON in payload: unexpected character"),
         ('{"a":\n  x}', "at line 2, column 3"),
         ('"' + "x" * MAX_SIZE + '"', "payload to be at most 4,194,304 bytes as JSON, got 4,194,306."),
-        ("[" * 10**7, "payload to be at most 262,144 bytes as JSON, got 10,000,000."),
+        ("[" * 10**7, "payload to be at most 4,194,304 bytes as JSON, got 10,000,000."),
     ],
 )
 def test_parse_rejects_ambiguous_or_oversized_json(text: str, message: str) -> None:

@@ -95,7 +95,7 @@ _LOCK_ORDER = ("idempotency_key", "unique_digest", "tenant", "job", "id")
 _get_settled_texts = itemgetter("result", "error", "log")
 _ATTEMPT_FIELDS = (
     *("run_id", "attempt", "outcome", "state", "attempted_at", "ended_at", "owner", "actor", "error", "span_id"),
-    "trace_id",
+    *("trace_id", "log"),
 )
 
 
@@ -201,7 +201,7 @@ class MysqlDialect(Dialect):
                 values = tuple(row[name] for row in packed for name in _ATTEMPT_FIELDS)
                 connection.exec_driver_sql(sql.END_ATTEMPT + ", ".join([sql.END_ATTEMPT_ROW] * len(ended)), values)
             for row in ended:
-                row |= NO_FIRST_SUCCESS
+                row |= {**NO_FIRST_SUCCESS, "log": None}
             if settled:
                 large = _take_large_values(settled[0], "result")  # Such a row is alone in its chunk.
                 connection.exec_driver_sql(sql.SETTLE, (orjson.dumps(settled).decode(), large.get("result")))

@@ -114,9 +114,9 @@ FROM actorjobs_runs FORCE INDEX (PRIMARY) WHERE id IN ({{ids}}) AND state = 'run
 
 END_ATTEMPT = """
 INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
-  span_id, trace_id)
+  span_id, trace_id, log)
 VALUES """
-END_ATTEMPT_ROW = f"({FROM_DIGITS}, {', '.join(['%s'] * 8)}, {FROM_DIGITS}, {FROM_DIGITS})"
+END_ATTEMPT_ROW = f"({FROM_DIGITS}, {', '.join(['%s'] * 8)}, {FROM_DIGITS}, {FROM_DIGITS}, %s)"
 
 _STEP_TYPES = {
     **dict.fromkeys(STEP_COLUMNS, "longtext"),

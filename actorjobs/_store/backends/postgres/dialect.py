@@ -330,7 +330,7 @@ d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
     actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
-    large_index int)),
+    log text, large_index int)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
@@ -357,12 +357,12 @@ settled AS (
       ELSE {WAITING_DIGEST.format(id=_ID_TEXT)} END
   FROM locked l, t
   WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
-  RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error,
+  RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.log,
     {_from_text("l", "span_id", attempts)} AS span_id, {_from_text("l", "trace_id", attempts)} AS trace_id),
 ended AS (
   INSERT INTO actorjobs_attempts
-    (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id)
-  SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled
+    (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id, log)
+  SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id, log FROM settled
   WHERE NOT {IN_RUN_ROW_SQL.format("settled")})
 SELECT {_ID_TEXT}, attempt, owner, state FROM settled
 """

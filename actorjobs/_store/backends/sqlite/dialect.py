@@ -108,8 +108,9 @@ _FENCE = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_
 
 _END_ATTEMPT = f"""
 INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
-  span_id, trace_id)
-SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id, :trace_id
+  span_id, trace_id, log)
+SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id,
+  :trace_id, :log
 FROM actorjobs_runs WHERE {_FENCE}
 """
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from actorjobs._codec import MAX_SIZE
 from actorjobs.errors import PayloadInvalid
 
-MAX_BODY_BYTES: Final = 4 * MAX_SIZE
+MAX_BODY_BYTES: Final = 2 * MAX_SIZE
 """The size limit for a decompressed body.
 
 A message also carries the payloads of its links, and Celery's JSON is less compact than

@@ -1,0 +1,177 @@
+"""Collect what a handler logs, so that it can be stored with its attempt."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, cast
+
+import orjson
+
+from actorjobs._codec import clip
+from actorjobs._codec.redaction import REDACTED, is_secret_name
+from actorjobs.errors import InvalidOption, describe
+
+JOB_LOGGER: Final = "actorjobs.job"
+"""The name of the logger behind `ctx.log`."""
+
+HEAD_BYTES: Final = 16 * 1024
+TAIL_BYTES: Final = 48 * 1024
+MAX_LINE_BYTES: Final = 4 * 1024
+"""The stored size of a message, and separately of its traceback."""
+LINE_OVERHEAD: Final = 32
+"""The approximate stored size of a line's time, level, and punctuation."""
+MAX_RAW_LENGTH: Final = 1_000_000
+"""The number of characters of a message that are held in memory for redaction."""
+
+FIELDS: Final = ("run_id", "job", "attempt", "tenant", "trace_id", "span_id")
+"""The attributes that are added to log records while a handler runs."""
+STANDARD_ATTRIBUTES: Final = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"})
+_OMITTED_ATTRIBUTES: Final = STANDARD_ATTRIBUTES.union(FIELDS)
+_OMITTED_EVENT_KEYS: Final = frozenset({"level", "logger", "timestamp", *FIELDS})
+
+_formatter = logging.Formatter()
+
+
+class KeepLogs(NamedTuple):
+    """The lowest level to keep, and whether it applies to loggers besides `ctx.log`."""
+
+    level: int
+    all_loggers: bool
+
+
+def parse_keep_logs(value: object) -> KeepLogs | None:
+    """Validate the `keep_logs` argument of a runtime.
+
+    Returns:
+        The setting, or `None` if no logs are kept.
+
+    Raises:
+        InvalidOption: The value is neither a boolean nor a level.
+    """
+    if isinstance(value, bool):
+        return KeepLogs(logging.INFO, all_loggers=False) if value else None
+    level = logging.getLevelNamesMapping().get(value.upper()) if isinstance(value, str) else value
+    if not isinstance(level, int) or level <= 0:
+        raise InvalidOption(f"Expected keep_logs to be True, False, or a level such as 'INFO', got {describe(value)}.")
+    return KeepLogs(level, all_loggers=True)
+
+
+class RawLine(NamedTuple):
+    """A formatted record that has not been redacted yet."""
+
+    created: float
+    level: str
+    logger: str
+    message: str
+    traceback: str = ""
+
+    @property
+    def size(self) -> int:
+        """The approximate stored size in bytes."""
+        texts = (self.logger, self.message, self.traceback)
+        return LINE_OVERHEAD + sum(min(len(text[:MAX_LINE_BYTES].encode()), MAX_LINE_BYTES) for text in texts)
+
+
+def format_record(record: logging.LogRecord) -> RawLine:
+    """Format a record immediately, because its arguments may change later."""
+    try:
+        message, traceback = _format(record)
+    except Exception as error:  # A logging call must never fail the handler.
+        message = f"Cannot format the record logged at {record.filename}:{record.lineno}: {type(error).__name__}"
+        traceback = ""
+    texts = (record.levelname, str(record.name), message[:MAX_RAW_LENGTH], traceback[-MAX_RAW_LENGTH:])
+    return RawLine(record.created, *(text.encode(errors="replace").decode() for text in texts))
+
+
+def _format(record: logging.LogRecord) -> tuple[str, str]:
+    fields = {name: value for name, value in vars(record).items() if name not in _OMITTED_ATTRIBUTES}
+    template: object = record.msg
+    traceback = ""
+    if isinstance(template, Mapping) and "event" in template:  # structlog leaves the rendering to its formatter.
+        event = cast("Mapping[str, Any]", template)
+        fields |= {name: value for name, value in event.items() if name not in _OMITTED_EVENT_KEYS}
+        message = str(fields.pop("event"))
+        traceback = str(fields.pop("exception", ""))
+        error = fields.pop("exc_info", None)
+    else:
+        message = record.getMessage()
+        error = None
+    error = record.exc_info or error
+    if error and not traceback:
+        traceback = _formatter.formatException(get_exc_info(error))
+    pairs = (
+        f"{name}={REDACTED if is_secret_name(name) else repr(value)}"
+        for name, value in fields.items()
+        if not name.startswith("_")
+    )
+    return " ".join([message, *pairs]), traceback
+
+
+def get_exc_info(error: object) -> Any:
+    """Convert the `exc_info` argument of a logging call to a tuple."""
+    if isinstance(error, BaseException):
+        return type(error), error, error.__traceback__
+    return cast("Any", error) if isinstance(error, tuple) else sys.exc_info()
+
+
+class AttemptLog:
+    """The first and last lines that an attempt has logged. Any thread can append."""
+
+    __slots__ = ("_head", "_head_size", "_lock", "_omitted", "_tail", "_tail_size")
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # A finalizer or a signal handler may log during an append.
+        self._head: list[RawLine] = []
+        self._tail: deque[RawLine] | None = None
+        self._head_size = 0
+        self._tail_size = 0
+        self._omitted = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._head)
+
+    def append(self, line: RawLine) -> None:
+        size = line.size
+        with self._lock:
+            if self._head_size < HEAD_BYTES:
+                self._head.append(line)
+                self._head_size += size
+                return
+            if self._tail is None:
+                self._tail = deque()
+            self._tail.append(line)
+            self._tail_size += size
+            while self._tail and self._tail_size > TAIL_BYTES:
+                self._tail_size -= self._tail.popleft().size
+                self._omitted += 1
+
+    def lines(self) -> list[RawLine]:
+        """Return the lines so far, with a line that counts the omitted lines."""
+        with self._lock:
+            lines = self._head.copy()
+            if self._omitted:
+                lines.append(RawLine(lines[-1].created, "WARNING", "actorjobs", f"Lines omitted: {self._omitted:,}"))
+            return [*lines, *(self._tail or ())]
+
+
+def encode_lines(lines: list[RawLine], redact: Callable[[str], str]) -> str:
+    """Return the stored form of a log: a JSON array of `[time, level, logger, message]`."""
+    rows: list[tuple[float, str, str, str]] = []
+    for line in lines:
+        # Redact first, because a secret that was cut in two would no longer be found.
+        message = clip(redact(line.message), MAX_LINE_BYTES)
+        if line.traceback:
+            message += "\n" + clip(redact(line.traceback), MAX_LINE_BYTES, keep_end=True)
+        rows.append((round(line.created, 3), line.level, line.logger, message))
+    return orjson.dumps(rows).decode()
+
+
+class LogSink(NamedTuple):
+    """The destination of an attempt's lines, which may be in another process."""
+
+    keep: KeepLogs
+    append: Callable[[RawLine], object]
