@@ -29,6 +29,7 @@ APP = """
 
     @aj.job("shop:order", queue="orders", messages={"approval": Approval, "note": Approval})
     async def order(ctx: aj.DurableContext, password: str) -> str:
+        ctx.log.info("signing in with %s\\n\\x1b[31m", password)
         try:
             await ctx.options(retry=aj.Retry(2, backoff=aj.Fixed(0))).step("charge", decline)
         except aj.StepFailed:
@@ -61,6 +62,13 @@ def run_id(app: None, cli: Cli) -> str:
             return str(run.id)
 
     return asyncio.run(start())
+
+
+def test_logs_prints_redacted_and_escaped_lines(cli: Cli, run_id: str) -> None:
+    [line] = cli.json("runs", "logs", run_id[-12:])
+    assert (line["attempt"], line["message"]) == (1, f"signing in with {REDACTED}\n\x1b[31m")
+    assert f"INFO actorjobs.job: signing in with {REDACTED}\n    \\x1b[31m" in cli("runs", "logs", run_id)[1]
+    assert cli("runs", "logs", run_id, "--attempt", "9")[1].startswith("No logs.")
 
 
 def test_show_prints_redacted_steps_and_messages(cli: Cli, run_id: str) -> None:

@@ -336,3 +336,16 @@ async def test_aiohttp_application(broker: Broker) -> None:
     async with TestClient(TestServer(app)) as http:
         run_id = await (await http.get("/?tenant=acme", headers={"traceparent": TRACEPARENT})).json()
     await assert_request_was_performed(broker, run_id)
+
+
+async def test_published_payload_is_limited_by_its_job(broker: Broker, producer: aj.Producer) -> None:
+    @aj.job("external:large", queue="work", max_size=4 * 1024 * 1024)
+    async def large(text: str) -> int:
+        return len(text)
+
+    await large.dispatch("x" * 4_000_000)
+    await broker.publish("external:large", {"text": "x" * 400_000})
+    await broker.publish("external:echo", {"text": "x" * 400_000})
+    async with broker.runtime(large) as worker:
+        assert {run.result for run in await wait_until_finished(worker, 2)} == {4_000_000, 400_000}
+        assert "max_size=" in await broker.take_reason()

@@ -1,0 +1,60 @@
+"""The dashboard and the admin API show logs, and handle runs with large payloads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+import pytest
+from starlette.applications import Starlette
+
+import actorjobs as aj
+from actorjobs._codec.redaction import REDACTED
+from actorjobs.web import Dashboard, Tokens
+from tests.web.conftest import MARKUP, SECRET, TOKENS, Shop, make_browser
+
+
+@aj.job("docs:convert", max_size=4 * 1024 * 1024)
+async def convert(ctx: aj.JobContext, text: str, password: str = SECRET) -> str:
+    ctx.log.warning("converting %s with %s", MARKUP, password)
+    return password
+
+
+@pytest.fixture
+async def shop(runs_url: str) -> AsyncGenerator[Shop]:
+    runtime = aj.Runtime(store=runs_url, jobs=[convert])
+    app = Starlette()
+    app.mount("/ops/jobs", Dashboard(runtime, authorize=Tokens(TOKENS)))
+    async with runtime:
+        shop = Shop(runtime, make_browser(app))
+        shop.as_user("ann")
+        yield shop
+
+
+async def test_logs_need_the_payloads_permission_and_the_tenant(shop: Shop) -> None:
+    run = await convert.options(tenant="other").dispatch("")
+    await run.result(100)
+    path = f"/api/v1/runs/{run.id}/logs"
+    [line] = (await shop.browser.get(f"/ops/jobs{path}")).json()
+    assert (line["attempt"], line["level"], line["message"]) == (1, "WARNING", f"converting {MARKUP} with {REDACTED}")
+    assert await shop.text(path, attempt="2") == "[]"
+    page = await shop.text(f"/runs/{run.id}")
+    assert "converting &lt;script&gt;" in page
+    assert SECRET not in page
+
+    shop.as_user("bob")
+    await shop.text(path, 403)
+    assert "converting" not in await shop.text(f"/runs/{run.id}")
+    shop.as_user("cat")
+    await shop.text(path, 404)
+
+
+async def test_large_payload_is_accepted_but_not_listed(shop: Shop) -> None:
+    body = {"job": "docs:convert", "payload": {"text": "x" * 2_100_000}}
+    run_id = (await shop.browser.post("/ops/jobs/api/v1/runs", json=body)).json()["id"]
+    await shop.runtime.runs.wait(run_id, 100)
+    [run] = (await shop.browser.get("/ops/jobs/api/v1/runs")).json()["runs"]
+    # The result repeats a secret that only the payload identifies.
+    assert (run["state"], run["payload"], run["result"]) == ("succeeded", None, None)
+    assert {"payload", "result"} <= set(run["omitted"])
+    assert run_id in await shop.text("/runs")
+    assert run_id not in await shop.text("/api/v1/runs", q=SECRET)
