@@ -81,6 +81,8 @@ nav:
           - docs/jobs/retries.md
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md
+          - docs/jobs/logs.md
+          - docs/jobs/large-payloads.md
           - docs/jobs/actors.md
           - docs/jobs/multi-tenancy.md
           - docs/jobs/cpu-bound.md
@@ -103,6 +105,7 @@ nav:
           - docs/recipes/email.md
           - docs/recipes/webhooks.md
           - docs/recipes/imports.md
+          - docs/recipes/claim-check.md
           - docs/recipes/throttled-api.md
           - docs/recipes/approvals.md
           - docs/recipes/sagas.md

@@ -25,6 +25,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import actorjobs as aj
+from tests.support.seaweedfs import NO_SEAWEEDFS, find_seaweedfs
 from tests.support.waiting import TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ ALWAYS_LONG = {
     "postgres_programs",
     "prometheus_programs",
     "pgbouncer_command",
+    "seaweedfs_program",
 }
 """Servers and executables that the servers tier does not provide."""
 ONLY_CORE = {"mariadb"}
@@ -205,6 +207,8 @@ def _find_missing_servers() -> dict[str, str]:
         missing["browser"] = NO_BROWSER
     if find_programs() is None:
         missing["prometheus_programs"] = NO_PROMETHEUS
+    if find_seaweedfs() is None:
+        missing["seaweedfs_program"] = NO_SEAWEEDFS
     if not PGBOUNCER.exists():
         missing["pgbouncer_command"] = NO_PGBOUNCER
     return missing
@@ -389,6 +393,15 @@ def prometheus_programs() -> Programs:
     if programs is None:
         pytest.fail(NO_PROMETHEUS)
     return programs
+
+
+@pytest.fixture(scope="session")
+def seaweedfs_program() -> str:
+    """Return the executable of an S3-compatible server."""
+    program = find_seaweedfs()
+    if program is None:
+        pytest.fail(NO_SEAWEEDFS)
+    return program
 
 
 @pytest.fixture(scope="session")

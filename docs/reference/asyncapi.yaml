@@ -91,7 +91,7 @@ components:
           run-id: { type: string, format: uuid, description: "The ID for the run, in lowercase." }
           actorjobs-options: { type: string, description: Reserved for actorjobs.Producer. }
       payload:
-        description: The job's payload, of at most 256 KiB.
+        description: The job's payload, of at most 256 KiB unless the job sets max_size.
         type: object
       examples:
         - name: minimal

@@ -18,6 +18,7 @@ import yaml
 from tests.brokers.topologies import forget
 from tests.docs.blocks import inline_code_of
 from tests.docs.command_line import check_mention
+from tests.support.seaweedfs import s3_server
 
 ROOT = Path(__file__).parents[2]
 PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]]
@@ -26,6 +27,7 @@ QUICK = {"docs/jobs/define.md"}
 NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
 NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
 """Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
+NEEDS_S3 = "docs/recipes/claim-check.md"
 
 
 @pytest.mark.parametrize(
@@ -33,7 +35,7 @@ NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
     [
         page if page in QUICK else pytest.param(page, marks=pytest.mark.long)
         for page in PAGES
-        if not page.startswith("docs/tutorial/") and page not in NEEDS_RABBITMQ
+        if not page.startswith("docs/tutorial/") and page not in (*NEEDS_RABBITMQ, NEEDS_S3)
     ],
 )
 def test_every_code_block_works(page: str, tmp_path: Path) -> None:
@@ -50,6 +52,12 @@ def test_every_code_block_works_with_rabbitmq(page: str, rabbitmq_server: str, t
         perform(page, tmp_path, seconds=500, ACTORJOBS_BROKER_URL=rabbitmq_server, ACTORJOBS_NAMESPACE=namespace)
     finally:
         asyncio.run(forget(rabbitmq_server, namespace, ["mail"]))
+
+
+@pytest.mark.long
+def test_every_code_block_works_with_s3(seaweedfs_program: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    with s3_server(seaweedfs_program, tmp_path_factory.mktemp("s3"), "documents") as variables:
+        perform(NEEDS_S3, tmp_path_factory.mktemp("page"), seconds=500, **variables)
 
 
 def perform(page: str, directory: Path, *, seconds: float, **variables: str) -> None:
