@@ -220,7 +220,7 @@ class Bulk:
 
     async def _run(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> BulkResult:
         where = plan.where
-        newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None)
+        newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None, omit_large=True)
         if not newest.runs:
             return BulkResult(matched=0)
         # The operation may create runs itself, so exclude runs created after it
@@ -246,7 +246,11 @@ class Bulk:
         while True:
             group_started = self._clock.monotonic()
             page = await self._store.runs.list(
-                plan.where, limit=_group_size(plan, tally.matched), cursor=cursor, oldest_first=True
+                plan.where,
+                limit=_group_size(plan, tally.matched),
+                cursor=cursor,
+                oldest_first=True,
+                omit_large=not self._guard.is_enabled,  # Only a policy reads the contents.
             )
             group = [run for run in page if run.id <= last_id]
             tally.matched += len(group)

@@ -81,18 +81,21 @@ class RunStore(Repository):
         [run] = self._context.load_runs(connection, [self._context.fetch_run_row(connection, run_id)])
         return run
 
-    async def get_each(self, run_ids: Sequence[str], *, for_all: bool = False) -> Sequence[Run | RunNotFound]:
+    async def get_each(
+        self, run_ids: Sequence[str], *, for_all: bool = False, omit_large: bool = False
+    ) -> Sequence[Run | RunNotFound]:
         """Fetch runs in the order of `run_ids`.
 
         With `for_all`, the read bypasses the request limiter. Use it only in the single
-        task that reads on behalf of all callers.
+        task that reads on behalf of all callers. For `omit_large`, see `Run.omitted`.
 
         Returns:
             Each run, or a `RunNotFound` error if it is missing.
         """
         parameters = {"namespace": self._context.namespace, "ids": list(run_ids)}
         read = self._context.database.read if for_all else self._context.requests.read
-        loaded = await read(lambda connection: self._context.fetch_runs(connection, _RUNS, parameters))
+        query = self._context.listed_runs.where(*_BY_IDS) if omit_large else _RUNS
+        loaded = await read(lambda connection: self._context.fetch_runs(connection, query, parameters))
         by_id = {run.id: run for run in loaded}
         return [by_id.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
 

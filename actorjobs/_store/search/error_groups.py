@@ -51,7 +51,7 @@ class ErrorGroups(Repository):
         largest = sorted(stats, key=lambda group: -sum(entry[0] for entry in stats[group].values()))[:MAX_GROUPS]
         oldest = {group: min(entry[1] for entry in stats[group].values()) for group in largest}
         newest = {group: max(entry[2] for entry in stats[group].values()) for group in largest}
-        query = select(runs).where(runs.c.id.in_({*oldest.values(), *newest.values()}))
+        query = self._context.listed_runs.where(runs.c.id.in_({*oldest.values(), *newest.values()}))
         loaded = self._context.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
         has_steps = select(steps.c.run_id).where(steps.c.run_id.in_(newest.values())).distinct()

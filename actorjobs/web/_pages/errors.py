@@ -29,7 +29,7 @@ MAX_RUNS: Final = 20
 async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
     """Return the error groups in the user's scope, with redacted messages."""
     groups = await ctx.data.errors()
-    load = partial(ctx.runtime.store.runs.get_each, [group.example for group in groups])
+    load = partial(ctx.runtime.store.runs.get_each, [group.example for group in groups], omit_large=True)
     examples = await ctx.state.cache.fresh(f"examples {ctx.user.scope}", load)
     redacted = {run.id: run for run in await ctx.redactor.redact(run for run in examples if isinstance(run, Run))}
     return [

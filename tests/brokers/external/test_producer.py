@@ -345,7 +345,7 @@ async def test_published_payload_is_limited_by_its_job(broker: Broker, producer:
 
     await large.dispatch("x" * 4_000_000)
     await broker.publish("external:large", {"text": "x" * 400_000})
-    await broker.publish("external:echo", {"text": "x" * 400_000})
     async with broker.runtime(large) as worker:
         assert {run.result for run in await wait_until_finished(worker, 2)} == {4_000_000, 400_000}
+        await broker.publish("external:echo", {"text": "x" * 400_000})
         assert "max_size=" in await broker.take_reason()

@@ -106,6 +106,7 @@ options = {
     for name, job in jobs.items()
 }
 options["limit"] = str(jobs["shop.tasks.report"].limits)
+assert {job.max_size for job in jobs.values()} == {4 * 1024 * 1024}
 options["isolated"] = [name for name, job in jobs.items() if job.isolation]
 print(json.dumps(options))
 """

@@ -162,7 +162,7 @@ def test_path_with_unusual_keys_stays_on_one_short_line() -> None:
 
 
 def test_encode_errors_never_include_the_value() -> None:
-    for value in ({"a": {SECRET}}, {"a": SECRET + "\x00"}, {"a": (SECRET, math.nan)}, [SECRET] * 30_000):
+    for value in ({"a": {SECRET}}, {"a": SECRET + "\x00"}, {"a": (SECRET, math.nan)}, [SECRET * 1000] * 1000):
         assert SECRET not in error_message(value)
 
 

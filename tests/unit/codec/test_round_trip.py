@@ -193,7 +193,7 @@ async def test_dispatches_steps_and_messages_are_checked() -> None:
         await pay.dispatch(Price(cents=5))
     with pytest.raises(aj.NotDurable, match=r"result\.cents"):
         await fake_context().step("quote", quote)
-    with pytest.raises(aj.ResultInvalid, match=r"result\.cents"):
+    with pytest.raises(aj.ResultInvalid, match=r"message\.cents"):
         fake_context(messages={"price": [Price(cents=5)]})
 
 
@@ -256,5 +256,5 @@ def test_a_chain_rejects_a_result_that_would_arrive_as_another_class() -> None:
 def test_untyped_model_is_checked_against_its_own_class() -> None:
     with pytest.raises(aj.ResultInvalid, match=r"result\.cents would arrive with a different value"):
         result_codec(Any).encode(Price(cents=5))
-    with pytest.raises(aj.ResultInvalid, match=r"result\.tea\.margin"):
+    with pytest.raises(aj.ResultInvalid, match=r"message\.tea\.margin"):
         fake_context(messages={"offers": [{"tea": Offer(margin=30)}]})
