@@ -81,6 +81,8 @@ nav:
           - docs/jobs/retries.md
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md
+          - docs/jobs/logs.md
+          - docs/jobs/large-payloads.md
           - docs/jobs/actors.md
           - docs/jobs/dependency-injection.md
           - docs/jobs/multi-tenancy.md
@@ -105,6 +107,7 @@ nav:
           - docs/recipes/webhooks.md
           - docs/recipes/alerts.md
           - docs/recipes/imports.md
+          - docs/recipes/claim-check.md
           - docs/recipes/throttled-api.md
           - docs/recipes/approvals.md
           - docs/recipes/sagas.md

@@ -45,6 +45,7 @@ from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -178,6 +179,9 @@ class Runs:
         The search is time-limited, so a page can be short or empty even though more
         runs match. Keep requesting pages until `page.cursor` is `None`.
 
+        Payloads, results, and checkpoints of more than 350 KiB as stored are not loaded,
+        unless the criteria include `search` or `payload`. See `Run.omitted`.
+
         Args:
             limit: The maximum number of runs on the page, from 1 to 1,000.
             cursor: The `cursor` of the previous page, or `None` for the first page.
@@ -196,11 +200,21 @@ class Runs:
         _check_search_seconds(search_seconds)
         where = await authorize_filter(self._guard, criteria)
 
+        # The dashboard needs the contents to verify that a search has not matched a secret.
+        omit_large = not (where.search or where.payload)
+
         async def load(size: int, after: str | None) -> RunPage:
-            return await self._store.runs.list(where, limit=size, cursor=after, seconds=search_seconds)
+            return await self._store.runs.list(
+                where, limit=size, cursor=after, seconds=search_seconds, omit_large=omit_large
+            )
+
+        async def may_read(run: Run) -> bool:
+            # The policy may base its decision on an omitted value.
+            [complete] = await self._store.runs.get_each([run.id]) if run.omitted else [run]
+            return isinstance(complete, Run) and await self._guard.may_read(complete)
 
         async def keep(runs: Sequence[Run]) -> Sequence[Run]:
-            return [run for run in runs if await self._guard.may_read(run)]
+            return [run for run in runs if await may_read(run)]
 
         return await (filter_page(load, keep, limit, cursor) if self._guard.is_enabled else load(limit, cursor))
 
@@ -339,6 +353,29 @@ class Runs:
         """
         await self._check_allowed("read", run_id)
         return await self._store.runs.attempts(run_id)
+
+    async def logs(self, run_id: str, *, attempt: int | None = None) -> Sequence[LogLine]:
+        """Fetch the lines that a run's handler has logged.
+
+        An attempt's lines are stored when it ends, so a running attempt has none yet.
+        The runtime's `keep_logs` setting determines which lines are kept.
+
+        Args:
+            run_id: The ID of the run.
+            attempt: The number of a single attempt to fetch, starting at 1.
+
+        Returns:
+            The lines of the last 20 attempts that logged anything, oldest first.
+
+        Raises:
+            InvalidOption: `attempt` is not a positive integer.
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
+        if attempt is not None:
+            check_integer(attempt, "attempt", low=1, high=2**31 - 1)
+        await self._check_allowed("read", run_id)
+        return [line for line in await self._store.runs.logs(run_id) if attempt in (None, line.attempt)]
 
     async def history(self, run_id: str) -> Sequence[HistoryEntry]:
         """Fetch the history of a run.

@@ -344,6 +344,10 @@ class Run:
             lacks, or `None`. Values encrypted with that key are omitted. The payload
             and result then contain only their plaintext fields and a `$encrypted`
             marker.
+        omitted: The names of the fields that `Runs.list` left as `None` because their
+            values are large: `payload`, `result`, or `checkpoint`. Use `Runs.get` to
+            read them. If the payload is omitted, the CLI and the admin API also omit
+            the fields that could repeat its secrets.
     """
 
     id: str
@@ -394,6 +398,7 @@ class Run:
     meta: Mapping[str, Any]
     corruption: str | None = None
     missing_key: str | None = None
+    omitted: tuple[str, ...] = ()
 
     @property
     def is_blocked(self) -> bool:

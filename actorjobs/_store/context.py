@@ -4,22 +4,54 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
-from functools import wraps
+from functools import cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Executable, Table, TextClause, delete, insert, select, text, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Executable,
+    Select,
+    Table,
+    TextClause,
+    case,
+    delete,
+    insert,
+    select,
+    text,
+    type_coerce,
+    update,
+)
 
 from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import ADAPTERS, among
-from actorjobs._store.schema.tables import FINISHED_DIGEST, attempts, dependencies, events, messages, runs, steps, waits
+from actorjobs._store.schema.tables import (
+    FINISHED_DIGEST,
+    attempts,
+    attempts_without_logs,
+    dependencies,
+    events,
+    messages,
+    runs,
+    steps,
+    waits,
+)
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, first_success_row, is_first_success, row_to_attempt, row_to_run
+from actorjobs._store.sql.rows import (
+    OMITTED,
+    RUN_COLUMNS,
+    Row,
+    first_success_row,
+    is_first_success,
+    row_to_attempt,
+    row_to_run,
+)
 from actorjobs._store.sql.scripts import ScriptResolver
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
@@ -30,6 +62,9 @@ T = TypeVar("T")
 
 MAX_CONCURRENT_REQUESTS = 5
 """The default limit for `StoreContext.requests`: half the connection pool size."""
+
+MAX_LISTED_BYTES = 350 * 1024
+"""The stored size above which lists omit a value. It fits 256 KiB after encryption."""
 
 
 class StoreContext:
@@ -65,6 +100,17 @@ class StoreContext:
         self.scripts = ScriptResolver(namespace, self.dialect)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
+
+    @cached_property
+    def listed_runs(self) -> Select[Any]:
+        """A query for `fetch_runs` that leaves large values in the database."""
+        columns = {column.name: column for column in runs.c} | {
+            column.name: type_coerce(
+                case((self.dialect.byte_length(column) > MAX_LISTED_BYTES, OMITTED), else_=column), column.type
+            ).label(f"listed_{column.name}")
+            for column in runs.c["payload", "result", "checkpoint"]
+        }
+        return select(*columns.values())
 
     def now(self, connection: Connection) -> datetime:
         """Return the current time on the store's clock."""
@@ -108,7 +154,7 @@ class StoreContext:
         ]
         attempts_by_run: dict[str, list[Attempt]] = {}
         if ids:
-            query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
+            query = attempts_without_logs.where(among(attempts.c.run_id, ids)).order_by(*attempts.primary_key)
             for row in self.fetch_all(connection, query):
                 attempts_by_run.setdefault(row["run_id"], []).append(row_to_attempt(row, None))
         scripts = {job: self.scripts.resolve(connection, job) for job in {row["job"] for row in rows}}
@@ -116,7 +162,7 @@ class StoreContext:
 
     def fetch_attempt_rows(self, connection: Connection, run: Row) -> Sequence[Row]:
         """Return the finished attempts of a run in order, as rows of `attempts`."""
-        query = select(attempts).where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
+        query = attempts_without_logs.where(attempts.c.run_id == run["id"]).order_by(attempts.c.number)
         rows = self.fetch_all(connection, query)
         return [first_success_row(run)] if not rows and is_first_success(run) else rows
 

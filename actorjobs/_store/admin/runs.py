@@ -10,6 +10,7 @@ from sqlalchemy import ColumnElement, Connection, bindparam, delete, func, selec
 
 from actorjobs._codec.encryption import ENCRYPTED, is_encrypted
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, advance
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     After,
@@ -21,6 +22,7 @@ from actorjobs._model.run import (
     RunState,
     Transition,
 )
+from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.records import RunCounts, RunPage, RunSummary
 from actorjobs._store.schema.columns import among
@@ -79,18 +81,21 @@ class RunStore(Repository):
         [run] = self._context.load_runs(connection, [self._context.fetch_run_row(connection, run_id)])
         return run
 
-    async def get_each(self, run_ids: Sequence[str], *, for_all: bool = False) -> Sequence[Run | RunNotFound]:
+    async def get_each(
+        self, run_ids: Sequence[str], *, for_all: bool = False, omit_large: bool = False
+    ) -> Sequence[Run | RunNotFound]:
         """Fetch runs in the order of `run_ids`.
 
         With `for_all`, the read bypasses the request limiter. Use it only in the single
-        task that reads on behalf of all callers.
+        task that reads on behalf of all callers. For `omit_large`, see `Run.omitted`.
 
         Returns:
             Each run, or a `RunNotFound` error if it is missing.
         """
         parameters = {"namespace": self._context.namespace, "ids": list(run_ids)}
         read = self._context.database.read if for_all else self._context.requests.read
-        loaded = await read(lambda connection: self._context.fetch_runs(connection, _RUNS, parameters))
+        query = self._context.listed_runs.where(*_BY_IDS) if omit_large else _RUNS
+        loaded = await read(lambda connection: self._context.fetch_runs(connection, query, parameters))
         by_id = {run.id: run for run in loaded}
         return [by_id.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
 
@@ -255,6 +260,14 @@ class RunStore(Repository):
             return run, []
         ended = [row_to_attempt(row, run.trace_id) for row in context.fetch_attempt_rows(connection, run_row)]
         return run, [*ended, current_attempt(run)] if run.state is RunState.RUNNING else ended
+
+    @reads
+    def logs(self, connection: Connection, run_id: str) -> Sequence[LogLine]:
+        """Return the log lines of the run's finished attempts, oldest first."""
+        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, runs.c.id == str(run_id))
+        if connection.execute(query).first() is None:
+            raise self._context.not_found(run_id)
+        return fetch_logs(self._context, connection, str(run_id))
 
     @reads
     def history(self, connection: Connection, run_id: str) -> Sequence[HistoryEntry]:
@@ -454,13 +467,14 @@ class RunStore(Repository):
         cursor: str | None,
         oldest_first: bool = False,
         seconds: float | None = None,
+        omit_large: bool = False,
     ) -> RunPage:
         """Return one page of runs in ID order.
 
         After about `seconds` (1 by default), the search returns a partial page with a
-        cursor.
+        cursor. For `omit_large`, see `Run.omitted`.
         """
-        scan = Scan(self._context, where, oldest_first=oldest_first)
+        scan = Scan(self._context, where, oldest_first=oldest_first, omit_large=omit_large)
         return await scan.page(limit=limit, cursor=check_cursor(cursor), seconds=seconds)
 
     async def counts(self, where: RunFilter, *, limit: int, seconds: float | None = None) -> RunCounts:

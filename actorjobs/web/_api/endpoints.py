@@ -5,6 +5,7 @@ The docstrings of the handlers and models appear in the OpenAPI document.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, Literal, TypeAlias, cast
@@ -16,6 +17,7 @@ from starlette.responses import Response
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.runs import MAX_PAGE_SIZE
+from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts, ScheduleInfo
@@ -25,7 +27,7 @@ from actorjobs.web._actions import parse_due_time
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._data import describe_missing_run
-from actorjobs.web._http import parse_int, read_body
+from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._pages.forms import decode_payload
 from actorjobs.web._pages.limits import set_limit
@@ -166,7 +168,11 @@ class OperationProgress(BaseModel):
 
 
 async def _parse_body(ctx: RequestContext, model: type[Any]) -> Any:
-    raw = await read_body(ctx.request)
+    limit = MAX_BODY_BYTES
+    if "payload" in model.model_fields:
+        # A client that escapes non-ASCII characters sends up to three times the stored size.
+        limit = max([limit, *(4 * ctx.runtime.definition(job).max_size for job in ctx.runtime.job_names)])
+    raw = await read_body(ctx.request, limit)
     try:
         return model.model_validate_json(raw or b"{}")
     except ValidationError as error:
@@ -226,6 +232,16 @@ async def get_history(ctx: RequestContext) -> Any:
         replace(entry, detail={key: redactor.text(str(value)) for key, value in entry.detail.items()})
         for entry in await ctx.runtime.runs.history(run.id)
     ]
+
+
+async def get_logs(ctx: RequestContext) -> Any:
+    """Get the lines that a run's finished attempts have logged, oldest first."""
+    require(ctx.user, "payloads")
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    runs = ctx.runtime.runs
+    lines = await runs.logs(run.id, attempt=parse_int(ctx.query("attempt")) if ctx.query("attempt") else None)
+    redactor = await ctx.redactor.for_run(run, await runs.steps(run.id), await runs.messages(run.id))
+    return await asyncio.to_thread(redactor.lines, lines)
 
 
 async def explain_run(ctx: RequestContext) -> Any:
@@ -432,6 +448,13 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint(method="GET", path="/operations/{id}", handler=get_operation, response_type=OperationProgress),
     Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run, requires_view=False),
     Endpoint(method="GET", path=_RUN_PATH + "/history", handler=get_history, response_type=list[HistoryEntry]),
+    Endpoint(
+        method="GET",
+        path=_RUN_PATH + "/logs",
+        handler=get_logs,
+        response_type=list[LogLine],
+        query={"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")},
+    ),
     Endpoint(method="GET", path=_RUN_PATH + "/explain", handler=explain_run, response_type=ExplanationResponse),
     Endpoint(
         method="POST", path=_RUN_PATH + "/replay", handler=replay_run, response_type=DispatchResponse, body=ReplayBody

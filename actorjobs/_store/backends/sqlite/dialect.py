@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Text, case, cast, func
+from sqlalchemy import ColumnElement, Connection, LargeBinary, Text, case, cast, func
 from sqlalchemy.dialects import sqlite
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
@@ -108,8 +108,9 @@ _FENCE = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_
 
 _END_ATTEMPT = f"""
 INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
-  span_id, trace_id)
-SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id, :trace_id
+  span_id, trace_id, log)
+SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id,
+  :trace_id, :log
 FROM actorjobs_runs WHERE {_FENCE}
 """
 
@@ -272,6 +273,9 @@ class SqliteDialect(Dialect):
     def mentions(self, column: ColumnElement[Any], substring: str) -> ColumnElement[bool]:
         # SQLite's LIKE already ignores ASCII case, and is twice as fast.
         return column.contains(substring, autoescape=True)
+
+    def byte_length(self, column: ColumnElement[Any]) -> ColumnElement[int]:
+        return func.length(cast(column, LargeBinary))  # `octet_length` requires SQLite 3.43.
 
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
         sql_path = json_path(path)
