@@ -1,0 +1,107 @@
+"""A multi-tenant document service on FastAPI and PostgreSQL.
+
+Run these commands in this directory, with the last two servers in their own terminals:
+    export ACTORJOBS_STORE_URL='postgres://user:password@host/db?sslmode=require'
+    actorjobs db upgrade
+    uvicorn documents:app
+    actorjobs worker documents:runtime
+    curl localhost:8000/documents -H 'x-tenant: acme' --json '{"text": "To be or not"}'
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated, Any
+
+from fastapi import Depends, FastAPI, Header, HTTPException
+from pydantic import BaseModel, Field
+from sqlalchemy import func, select
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+import actorjobs as aj
+from actorjobs.integrations.fastapi import Dependencies, lifespan, within_tenant
+
+dependencies = Dependencies()
+
+
+class Base(DeclarativeBase): ...
+
+
+class Document(Base):
+    __tablename__ = "documents"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    tenant: Mapped[str] = mapped_column(default=aj.current_tenant)
+    run_id: Mapped[str | None]
+    words: Mapped[int | None]
+
+
+async def get_session() -> AsyncIterator[AsyncSession]:
+    """Provide a session to an endpoint or a handler, and commit if it succeeds."""
+    async with AsyncSession(runtime.store.engine) as session:
+        yield session
+        await session.commit()
+
+
+@aj.job("documents:index", max_size=4 * 1024 * 1024)
+@aj.inject(dependencies)
+async def index(ctx: aj.JobContext, document_id: int, text: str, session: AsyncSession = Depends(get_session)) -> None:
+    document = await session.get_one(Document, document_id)
+    document.words = len(text.split())
+    ctx.log.info("Indexed %d words", document.words)
+    await ctx.complete_in(session)
+
+
+@aj.job("documents:report")
+@aj.inject(dependencies)
+async def report(ctx: aj.JobContext, session: AsyncSession = Depends(get_session)) -> int:
+    return await session.scalar(select(func.sum(Document.words)).where(Document.tenant == ctx.tenant)) or 0
+
+
+runtime = aj.Runtime(jobs=[index, report])
+
+
+def get_tenant(x_tenant: Annotated[str, Header(pattern="^[a-z0-9-]{1,64}$")]) -> str:
+    # This example trusts a header. In production, use the authenticated user's tenant.
+    return x_tenant
+
+
+@asynccontextmanager
+async def create_tables(_app: FastAPI) -> AsyncGenerator[None]:
+    async with runtime.store.engine.begin() as connection:
+        await connection.run_sync(Base.metadata.create_all)
+    yield
+
+
+app = FastAPI(lifespan=lifespan(runtime, create_tables), dependencies=[Depends(within_tenant(get_tenant))])
+dependencies.use_overrides(app)
+
+
+class Upload(BaseModel):
+    text: str = Field(max_length=1_000_000)
+
+
+@app.post("/documents", status_code=202)
+async def upload(body: Upload, session: AsyncSession = Depends(get_session)) -> dict[str, int]:
+    """Store a document, its run, and the tenant's nightly report in one transaction."""
+    document = Document()
+    session.add(document)
+    await session.flush()
+    document_id = document.id
+    document.run_id = (await index.options(tx=session).dispatch(document_id, body.text)).id
+    tenant = aj.current_tenant()
+    await runtime.schedules.put(aj.Schedule(f"report:{tenant}", job=report, cron="0 3 * * *", tenant=tenant), tx=session)
+    await session.commit()  # FastAPI would run the provider's commit only after it has sent the response.
+    return {"id": document_id}
+
+
+@app.get("/documents/{document_id}")
+async def show(document_id: int, session: AsyncSession = Depends(get_session)) -> dict[str, Any]:
+    document = await session.get(Document, document_id)
+    if document is None or document.tenant != aj.current_tenant() or document.run_id is None:
+        raise HTTPException(404)
+    try:
+        log = [line.message for line in await runtime.runs.logs(document.run_id)]
+    except aj.RunNotFound:  # Retention has deleted the run.
+        log = []
+    return {"words": document.words, "log": log}
