@@ -92,6 +92,14 @@ FORKED_MESSAGE = (
     "multiprocessing's 'spawn' method."
 )
 
+
+def how_to_open() -> str:
+    """Return advice on opening a runtime that suits the calling code."""
+    if asyncio._get_running_loop() is None:
+        return "Enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask."
+    return "Enter `async with runtime:` or `async with runtime.client():` first."
+
+
 _portal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 os.register_at_fork(after_in_child=_portal_loops.clear)
 

@@ -113,7 +113,8 @@ class RegistrationClosed(ActorJobsError):
 class NoRuntime(ActorJobsError):
     """The operation requires an open runtime.
 
-    Open one with `async with runtime:` or `async with runtime.client():`.
+    Open one with `async with runtime:` or `async with runtime.client():`. In
+    synchronous code, use `with runtime.client_sync():`.
     """
 
 

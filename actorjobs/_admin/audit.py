@@ -17,7 +17,7 @@ from actorjobs._jobs.context import running_context
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, RunFilter
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
 from actorjobs._store.records import AuditEntry
 from actorjobs._support.text import plural
@@ -206,6 +206,21 @@ class Audit:
                 error,
             )
 
+    async def record_in(self, tx: Transaction | None, action: str, target: str, **details: Any) -> None:
+        """Record a change in the transaction that made it.
+
+        Args:
+            tx: The application's transaction, or `None` to call `record_done`.
+            action: The action, such as `"put"`.
+            target: The object of the action.
+            **details: The `runs`, `reason` and `tenant` of the entry.
+        """
+        if tx is None:
+            await self.record_done(action, target, **details)
+        else:
+            entry = new_audit_entry(_principal_name(None), action, target, **details)
+            await self._entries.add_in(entry, resolve_transaction(tx))
+
     async def record_for_run(self, run: Run, action: str, suffix: str = "", **details: Any) -> None:
         """Record a completed change to one run.
 
@@ -229,14 +244,8 @@ class Audit:
             name: The name of the message.
             tx: The transaction to write the entry in, or `None` for a separate one.
         """
-        if _is_routine("send"):
-            return
-        if tx is None:
-            await self.record_done("send", _message_target(recipient, name), runs=1)
-        else:
-            await self._entries.add_in(
-                new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1), tx
-            )
+        if not _is_routine("send"):
+            await self.record_in(tx, "send", _message_target(recipient, name), runs=1)
 
     def record_message_sync(self, recipient: str, name: str, tx: Transaction) -> None:
         """Record a message like `record_message`, but in the calling thread.
@@ -247,9 +256,8 @@ class Audit:
             tx: The synchronous transaction to write the entry in.
         """
         if not _is_routine("send"):
-            self._entries.add_sync(
-                new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1), tx
-            )
+            entry = new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1)
+            self._entries.add_sync(entry, resolve_transaction(tx))
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
 from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, new_id
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
 from actorjobs._tasks import portal_loop, run_on_loop
@@ -59,6 +59,8 @@ class MessageSender:
 
     async def send(self, outgoing: Outgoing, tx: Transaction | None) -> None:
         require_step("Sending a message")
+        if tx is not None:
+            tx = resolve_transaction(tx)
         try:
             message = await self._build(outgoing)
         except RunNotFound:
@@ -77,6 +79,7 @@ class MessageSender:
         if tx is None:
             run_on_loop(self._loop, partial(self.send, outgoing, None))
             return
+        tx = resolve_transaction(tx)
         try:
             message = run_on_loop(self._loop, partial(self._build, outgoing))
         except RunNotFound:

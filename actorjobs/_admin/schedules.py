@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol
 
 from actorjobs._admin.audit import Audit
@@ -13,6 +14,7 @@ from actorjobs._engine.dispatch import DispatchPipeline, prepare_envelope
 from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle, Schedule
 from actorjobs._jobs.declare.schedule import schedule_meta
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
 from actorjobs._worker.scheduler import log_missed_ticks
@@ -65,7 +67,7 @@ class Schedules:
         schedule.envelope = prepare_envelope(schedule.envelope, self._registry)
         return schedule
 
-    async def put(self, schedule: Schedule) -> ScheduleInfo:
+    async def put(self, schedule: Schedule, *, tx: Transaction | None = None) -> ScheduleInfo:
         """Create a schedule, or replace the schedule with the same name.
 
         The schedule persists until it is deleted, and any worker can dispatch its runs.
@@ -74,26 +76,34 @@ class Schedules:
 
         Args:
             schedule: The schedule to store.
+            tx: An application transaction to join. The schedule and its audit entry
+                are stored only if it commits.
 
         Returns:
             The stored schedule.
 
         Raises:
-            InvalidOption: The name is taken by a schedule of another tenant.
+            InvalidOption: The name is taken by a schedule of another tenant, or `tx` is
+                not a transaction on the store's database.
             PolicyDenied: The policy denies the `enqueue` action for the schedule's
                 runs.
+            TransactionRolledBack: The database rolled back `tx`.
         """
+        if tx is not None:
+            tx = resolve_transaction(tx)
+        store = self._store.schedules
+        get: Callable[[str], Awaitable[ScheduleInfo]] = store.get if tx is None else partial(store.get_in, tx=tx)
         schedule = self._prepare(schedule)
         await self._guard.enqueue(schedule.envelope)
         with suppress(UnknownSchedule):
-            if (await self._store.schedules.get(schedule.name)).tenant != schedule.envelope.tenant:
+            if (await get(schedule.name)).tenant != schedule.envelope.tenant:
                 raise InvalidOption(
                     f"Schedule {schedule.name!r} belongs to another tenant. Choose another name, such as "
                     f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete the existing schedule first."
                 )
-        log_missed_ticks(await self._store.schedules.put(schedule))
-        await self._audit.record_done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
-        return await self._store.schedules.get(schedule.name)
+        log_missed_ticks(await (store.put(schedule) if tx is None else store.put_in(schedule, tx)))
+        await self._audit.record_in(tx, "put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
+        return await get(schedule.name)
 
     async def list(self) -> Sequence[ScheduleInfo]:
         """List all schedules in order of name.

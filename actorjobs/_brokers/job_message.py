@@ -170,5 +170,5 @@ def needs_database(operation: str) -> str:
     """Return the error message for an operation that a `Producer` cannot perform."""
     return (
         f"{operation} needs the database, but a Producer connects only to RabbitMQ. "
-        "Use `async with runtime.client():` instead."
+        "Use a Runtime instead, and open it with `client()` or `client_sync()`."
     )

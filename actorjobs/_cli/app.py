@@ -19,6 +19,7 @@ from actorjobs._cli.deploy.doctor import doctor
 from actorjobs._cli.manage import audit, batches, errors, keys, limits, privacy, queues, runs, schedules, tenants
 from actorjobs._cli.manage.dispatch import dispatch
 from actorjobs._cli.scaffold import command as make
+from actorjobs._cli.store_options import add_store_options
 from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker
 from actorjobs._cli.worker.supervisor import run_supervisor
 from actorjobs.errors import InvalidOption
@@ -183,3 +184,6 @@ def _configure_logs(level: str, log_format: str) -> None:
     if log_format not in FORMATS:
         raise typer.BadParameter(f"Expected {' or '.join(FORMATS)}, got {log_format!r}.", param_hint="--log-format")
     configure_logs(level_number, log_format)
+
+
+add_store_options(app)  # This must follow the last command.

@@ -8,6 +8,7 @@ import traceback
 from pathlib import Path
 from typing import TypeVar
 
+from actorjobs._cli.store_options import get_store_option
 from actorjobs._runtime import Runtime
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption
@@ -29,7 +30,10 @@ def load_app(app: str | None) -> Runtime:
             "No application specified. Pass it on the command line, set ACTORJOBS_APP, "
             f"or set `app` under [tool.actorjobs] in pyproject.toml. {FORMAT_HINT}"
         )
-    return load_object(name, Runtime)
+    runtime = load_object(name, Runtime)
+    if store := get_store_option():
+        runtime._setting_overrides["store_url"] = store  # pyright: ignore[reportPrivateUsage]
+    return runtime
 
 
 def load_object(name: str, kind: type[T]) -> T:

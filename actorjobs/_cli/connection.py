@@ -19,6 +19,7 @@ from actorjobs._store import Store, open_store, redact_store_url
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
+from actorjobs.errors import StoreUnavailable
 
 T = TypeVar("T")
 
@@ -31,11 +32,31 @@ AppOption = Annotated[
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 
 
-def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]]) -> T:
-    """Open the runtime as a client, call `work`, and return its result."""
+def is_missing_file(settings: Settings) -> bool:
+    """Return `True` if opening the store would create a SQLite file."""
+    path = database_path(parse_url(settings.store_url))
+    return path is not None and Path(path).parent.is_dir() and not Path(path).exists()
+
+
+def require_store(settings: Settings) -> None:
+    """Raise `StoreUnavailable` if opening the store would create a SQLite file."""
+    if is_missing_file(settings):
+        raise StoreUnavailable(
+            f"There is no store at {redact_store_url(settings.store_url)}. Select yours with --store, --env-file or "
+            "--app, or create this one with `actorjobs db upgrade`."
+        )
+
+
+def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]], *, create: bool = False) -> T:
+    """Open the runtime as a client, call `work`, and return its result.
+
+    A missing SQLite file is an error, unless `create` is set for a change that is useful
+    before the first run.
+    """
     runtime = load_app_if_any(app)
-    path = database_path(parse_url(runtime.settings.store_url))
-    is_new = path is not None and not Path(path).exists()
+    if not create:
+        require_store(runtime.settings)
+    is_new = is_missing_file(runtime.settings)
 
     async def connect_and_call() -> T:
         async with runtime.client():

@@ -16,7 +16,7 @@ from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope, new_traceparent, with_inherited_trace
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.sql.database import Atomic
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
@@ -56,6 +56,8 @@ class DispatchPipeline:
         chain.
         """
         services = self._services
+        if tx is not None:
+            tx = resolve_transaction(tx)
         if self._middleware and not skip_middleware:
 
             async def accept(outgoing: Envelope) -> Accepted:
@@ -88,6 +90,8 @@ class DispatchPipeline:
         to override how the envelopes are stored.
         """
         services = self._services
+        if tx is not None:
+            tx = resolve_transaction(tx)
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
         inspects_each = self._middleware or self._authorize or services.registry.reads_payloads or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
@@ -154,6 +158,7 @@ class DispatchPipeline:
                 "Cannot dispatch in a synchronous transaction, because the policy and dispatch middleware run on "
                 "the event loop. Use `await dispatch(..., tx=...)` instead."
             )
+        tx = resolve_transaction(tx)
         completed = [complete_envelope(envelope, services.registry) for envelope in envelopes]
         with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
             with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:

@@ -41,7 +41,7 @@ from actorjobs._model.run import (
     parse_trace_id,
     with_inherited_trace,
 )
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, describe
 
 if TYPE_CHECKING:
@@ -283,7 +283,7 @@ class JobContext(DispatchMixin, Generic[C]):
         handler returns or raises is ignored.
 
         Args:
-            tx: A SQLAlchemy session or connection to the store's database.
+            tx: A session or connection to the store's database.
             result: The run's result. It must match the job's result type.
 
         Raises:
@@ -298,7 +298,7 @@ class JobContext(DispatchMixin, Generic[C]):
                 await session.commit()
             ```
         """
-        await self._backend.complete_in(tx, result)
+        await self._backend.complete_in(resolve_transaction(tx), result)
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await self._send(self._as_child(build_request(job, *args, **kwargs)))

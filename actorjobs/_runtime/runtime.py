@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Gen
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
 from anyio import CancelScope
@@ -75,7 +75,7 @@ from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
-from actorjobs._tasks import run_on_loop, start_task
+from actorjobs._tasks import how_to_open, run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable, describe
 from actorjobs.telemetry._metrics.instruments import MeterProvider
@@ -231,6 +231,8 @@ class Runtime(DispatchMixin, Dispatcher):
         self._loop_thread: int | None = None
         self._open_error: ActorJobsError | None = None
         """The error that is keeping `when_reachable` from opening the runtime."""
+        self._open_on_demand: Callable[[], None] | None = None
+        """A function that opens the runtime when synchronous code first needs it."""
         _runtimes.add(self)
 
     def _reset_after_fork(self) -> None:
@@ -252,6 +254,13 @@ class Runtime(DispatchMixin, Dispatcher):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+    if not TYPE_CHECKING:  # Python's own error would suggest `async with` to synchronous code.
+
+        def __enter__(self) -> None:
+            raise TypeError(f"A runtime cannot be used in a plain `with` statement. {how_to_open()}")
+
+        def __exit__(self, *_: object) -> None: ...
 
     async def open(self, *, only: Mapping[str, int | None] | None = None, worker_process: bool = False) -> None:
         """Connect to the store and start the actor pools.
@@ -870,9 +879,12 @@ class Runtime(DispatchMixin, Dispatcher):
         error = self._open_error
         if error is not None:
             raise StoreUnavailable(f"The runtime is not open yet, so the operation was not attempted: {error}")
+        # `_loop_thread` is still unset while another thread is opening the runtime.
+        if self._loop_thread is None and self._open_on_demand is not None and asyncio._get_running_loop() is None:
+            self._open_on_demand()
         session = self._opened or self._closing
         if session is None:
-            raise NoRuntime("This runtime is not open. Use `async with runtime:` or `async with runtime.client():`.")
+            raise NoRuntime(f"This runtime is not open. {how_to_open()}")
         with suppress(RuntimeError):
             if asyncio.get_running_loop() is not session.loop:
                 raise InvalidOption(

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, event
 
+from actorjobs._model.transaction import get_driver
+
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
 
@@ -22,7 +24,7 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     `False` if the session rolls back to a savepoint created before the registration.
     Plain connections are ignored, because they have no such events.
     """
-    if isinstance(tx, Connection):  # This avoids importing the ORM.
+    if isinstance(tx, Connection) or get_driver(tx):  # This avoids importing the ORM.
         return
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session

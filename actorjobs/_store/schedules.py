@@ -21,12 +21,14 @@ from actorjobs._jobs.partitions import limit_key
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
+from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, TickResult, WorkerMetadata
 from actorjobs._store.schema.tables import runs, schedules, workers
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row, parse_worker_metadata, row_to_summary, sanitize_row
+from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows import transitions as changes
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
 
@@ -82,9 +84,10 @@ class ScheduleStore(Repository):
     exist in the namespace.
     """
 
-    def __init__(self, context: StoreContext, dispatches: Dispatches) -> None:
+    def __init__(self, context: StoreContext, dispatches: Dispatches, user_transactions: UserTransactions) -> None:
         super().__init__(context)
         self._dispatches = dispatches
+        self._user_transactions = user_transactions
         self._in_namespace = schedules.c.namespace == context.namespace
 
     async def put(self, schedule: Schedule) -> Mapping[str, int]:
@@ -97,6 +100,16 @@ class ScheduleStore(Repository):
             The number of dropped ticks by schedule name, if there are any.
         """
         return await self._context.database.write(partial(self._put, {schedule.name: schedule}, None))
+
+    async def put_in(self, schedule: Schedule, tx: Transaction) -> Mapping[str, int]:
+        """Create or update a schedule as `put` does, in the caller's transaction."""
+        return await self._user_transactions.run(tx, partial(self._put, {schedule.name: schedule}, None, lock_all=True))
+
+    async def get_in(self, name: str, tx: Transaction) -> ScheduleInfo:
+        """Lock and return a schedule in the caller's transaction."""
+        return await self._user_transactions.run(
+            tx, lambda connection: self._infos(connection, [self._row(connection, name, lock=True)])[0]
+        )
 
     async def declare(self, declaration: Declaration, *, redeclare: bool = False) -> Mapping[str, int]:
         """Create or update all schedules that an application declares, as `put` does.
@@ -119,13 +132,16 @@ class ScheduleStore(Repository):
         query = select(schedules.c.name).where(self._in_namespace, schedules.c.schedules_digest != digest)
         return set(connection.execute(query).scalars())
 
-    def _put(self, definitions: Mapping[str, Schedule], digest: str | None, connection: Connection) -> dict[str, int]:
+    def _put(
+        self, definitions: Mapping[str, Schedule], digest: str | None, connection: Connection, *, lock_all: bool = False
+    ) -> dict[str, int]:
         now = self._context.now(connection)
         wanted = {name: _definition_values(schedule, digest) for name, schedule in definitions.items()}
         query = select(schedules).where(self._in_namespace).order_by(schedules.c.name)
         # Lock only the rows that change, so that a worker can start while another worker is
-        # stalled in a tick.
-        for current in self._context.fetch_all(connection, query.where(schedules.c.name.in_(wanted))):
+        # stalled in a tick. The caller's transaction locks all, because its snapshot may be stale.
+        compared = query.where(schedules.c.name.in_(wanted))
+        for current in self._context.fetch_all(connection, compared.with_for_update() if lock_all else compared):
             if all(current[column] == value for column, value in wanted[current["name"]].items()):
                 del wanted[current["name"]]
         locked = query.where(schedules.c.name.in_(wanted)).with_for_update()

@@ -97,7 +97,7 @@ class Store:
         self.journal = JournalStore(context, user_transactions)
         self.inbox = Inbox(context, user_transactions)
         self.retention = Retention(context)
-        self.schedules = ScheduleStore(context, self.dispatches)
+        self.schedules = ScheduleStore(context, self.dispatches, user_transactions)
         self.dependencies = DependencyStore(context)
         self.limits = LimitStore(context)
         self.batches = BatchStore(context)

@@ -14,8 +14,9 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
+from sqlalchemy.util import greenlet_spawn
 
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
@@ -41,6 +42,8 @@ _UNVERIFIED = object()
 class UserTransactions:
     """A runner for store operations inside the application's transactions.
 
+    Each `tx` must be a result of `resolve_transaction`.
+
     Raises:
         InvalidOption: The transaction belongs to another database.
         TransactionRolledBack: The database rolled back the whole transaction.
@@ -57,6 +60,8 @@ class UserTransactions:
     async def run(self, tx: Transaction, work: Callable[[Connection], T], *, fast_path: FastPath[T] | None = None) -> T:
         """Run `work` in the transaction, on the event loop, unless `fast_path` succeeds."""
         with self._translate_errors():
+            if driver := get_driver(tx):
+                return await greenlet_spawn(self._run_on_driver_connection, tx, driver, work)
             connection = await _get_connection(tx)
             self._check_backend(connection)
             if isinstance(connection, Connection):
@@ -73,9 +78,14 @@ class UserTransactions:
     ) -> T:
         """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
         with self._translate_errors():
+            if get_driver(tx) == "psycopg":
+                return self._run_on_driver_connection(tx, "psycopg", work)
             connection = _get_sync_connection(tx)
             if connection is None:
-                raise InvalidOption("Outside the event loop, tx= must be a SQLAlchemy Session or Connection.")
+                raise InvalidOption(
+                    "Outside the event loop, tx= must be a SQLAlchemy Session or Connection, or a psycopg Connection. "
+                    "With an async session or connection, await the async method instead."
+                )
             self._check_backend(connection)
             return self._run_in_transaction(connection, work, fast_path, atomic)
 
@@ -87,6 +97,23 @@ class UserTransactions:
             if isinstance(error, DBAPIError) and self._context.database.is_data_error(error):
                 raise value_rejected(error) from error
             raise unavailable_error(error, self._context.database) from error
+
+    def _run_on_driver_connection(self, tx: Transaction, driver: Driver, work: Callable[[Connection], T]) -> T:
+        """Run `work` in a savepoint on a raw connection.
+
+        There is no fast path, because no engine vouches for the connection's database.
+        """
+        borrow = self._context.backend.borrow
+        if borrow is None:
+            raise self._wrong_database("postgresql")
+        with (
+            suppress_instrumentation(),
+            borrow(tx, driver) as connection,
+            self._context.dialect.in_user_transaction(connection),
+        ):
+            if read_identity(connection) != self._context.identity:
+                raise self._wrong_database("another database or schema")
+            return work(connection)
 
     def _run_in_transaction(
         self,
@@ -133,21 +160,21 @@ class UserTransactions:
     def _check_backend(self, connection: Connection | AsyncConnection) -> None:
         backend = connection.engine.url.get_backend_name()
         if backend not in self._context.backend.schemes:
-            raise InvalidOption(
-                f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
-                f"got a transaction on {backend}."
-            )
+            raise self._wrong_database(backend)
 
     def _check_database(self, connection: Connection, schema: object) -> None:
         if self._verified_engines.get(connection.engine, _UNVERIFIED) == schema:
             return
         if read_identity(connection, schema if isinstance(schema, str) else None) != self._context.identity:
             actual_url = self._context.backend.redact_url(connection.engine.url)
-            raise InvalidOption(
-                f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
-                f"got a transaction on another database or schema ({actual_url})."
-            )
+            raise self._wrong_database(f"another database or schema ({actual_url})")
         self._verified_engines[connection.engine] = schema
+
+    def _wrong_database(self, actual: str) -> InvalidOption:
+        return InvalidOption(
+            f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
+            f"got a transaction on {actual}."
+        )
 
 
 def _fail_if_aborted(connection: Connection) -> None:

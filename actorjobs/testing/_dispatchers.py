@@ -19,7 +19,7 @@ from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.workflows.dependencies import merge_result
@@ -94,6 +94,7 @@ class BaseDispatcher(DispatchMixin):
                 payload.
         """
         envelope = with_step_key(envelope)
+        tx = None if tx is None else resolve_transaction(tx)
         existing = self._deduplicate(envelope)
         if existing is None:
             await self._process(envelope)
@@ -329,7 +330,8 @@ class InlineDispatcher(BaseDispatcher):
                 payload.
         """
         envelope = with_step_key(envelope)
-        return run_in_new_loop(lambda: self.accept(envelope, tx=tx))
+        resolved = None if tx is None else resolve_transaction(tx)
+        return run_in_new_loop(lambda: self.accept(envelope, tx=resolved))
 
     def _find_definition(self, envelope: Envelope) -> Definition:
         """Find the envelope's job in `jobs`, or by its `script` in an imported module."""
@@ -404,6 +406,7 @@ class RecordingDispatcher(BaseDispatcher):
                 payload.
         """
         envelope = with_step_key(envelope)
+        tx = None if tx is None else resolve_transaction(tx)
         existing = self._deduplicate(envelope)
         if existing is None:
             self._record(envelope)

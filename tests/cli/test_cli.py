@@ -116,8 +116,8 @@ def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
 
 
 def test_warns_when_it_creates_a_new_store(cli: Cli) -> None:
-    assert "Created a new store at sqlite:///" in cli("runs", "list")[2]
-    assert cli("runs", "list")[2] == ""
+    assert "Created a new store at sqlite:///" in cli("queues", "pause", "emails")[2]
+    assert cli("queues", "pause", "emails")[2] == ""
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from markdown_it import MarkdownIt
 
 HIDDEN = re.compile(r"<!-- (\w+)\n(.*?)\n? *-->", re.DOTALL)
-FILE_NAME = re.compile(r"# ([\w./-]+\.\w+)\n")
+FILE_NAME = re.compile(r"(?:#|--) ([\w./-]+\.\w+)\n")
 
 
 @dataclass(frozen=True)

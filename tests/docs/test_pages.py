@@ -18,6 +18,7 @@ import yaml
 from tests.brokers.topologies import forget
 from tests.docs.blocks import inline_code_of
 from tests.docs.command_line import check_mention
+from tests.system.support.postgres import PostgresServer, find_programs
 
 ROOT = Path(__file__).parents[2]
 PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]]
@@ -26,6 +27,8 @@ QUICK = {"docs/jobs/define.md"}
 NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
 NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
 """Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
+NEEDS_POSTGRES_SERVER = ("docs/integrations/orms.md", "docs/security/row-level-security.md")
+"""Pages that get a server of their own, whose superuser's URL is in `DATABASE_URL`."""
 
 
 @pytest.mark.parametrize(
@@ -33,7 +36,7 @@ NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
     [
         page if page in QUICK else pytest.param(page, marks=pytest.mark.long)
         for page in PAGES
-        if not page.startswith("docs/tutorial/") and page not in NEEDS_RABBITMQ
+        if not page.startswith("docs/tutorial/") and page not in (*NEEDS_RABBITMQ, *NEEDS_POSTGRES_SERVER)
     ],
 )
 def test_every_code_block_works(page: str, tmp_path: Path) -> None:
@@ -50,6 +53,16 @@ def test_every_code_block_works_with_rabbitmq(page: str, rabbitmq_server: str, t
         perform(page, tmp_path, seconds=500, ACTORJOBS_BROKER_URL=rabbitmq_server, ACTORJOBS_NAMESPACE=namespace)
     finally:
         asyncio.run(forget(rabbitmq_server, namespace, ["mail"]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", NEEDS_POSTGRES_SERVER)
+async def test_every_code_block_works_with_a_postgres_server(page: str, tmp_path: Path) -> None:
+    programs = find_programs()
+    if programs is None:
+        pytest.skip("needs the PostgreSQL server executables")
+    async with PostgresServer(programs) as server:
+        await asyncio.to_thread(perform, page, tmp_path, seconds=500, DATABASE_URL=server.url)
 
 
 def perform(page: str, directory: Path, *, seconds: float, **variables: str) -> None:

@@ -55,6 +55,7 @@ PUBLIC_API = {
     "actorjobs.integrations.django.runtime": "DjangoRuntime runtime",
     "actorjobs.integrations.dramatiq": "call_actor",
     "actorjobs.integrations.fastapi": "TenantMiddleware TraceMiddleware lifespan within_tenant",
+    "actorjobs.integrations.flask": "ActorJobs",
     "actorjobs.integrations.sentry": "SentryObserver",
     "actorjobs.integrations.starlette": "Opened Resolve TenantMiddleware TraceMiddleware lifespan",
     "actorjobs.telemetry": "",

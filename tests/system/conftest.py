@@ -17,7 +17,7 @@ def system_server(request: pytest.FixtureRequest) -> str:
     return "sqlite" if request.param == "sqlite" else require_server_url(request.param)
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def postgres_programs() -> Path:
     """Return the directory of the PostgreSQL server executables."""
     bin_directory = find_programs()

@@ -94,7 +94,6 @@ def test_printed_url_signs_the_user_in(shell: Shell) -> None:
 def test_rejects_unsafe_or_conflicting_options(cli: Cli) -> None:
     for arguments, expected in {
         ("--host", "0.0.0.0"): "--tokens",
-        ("--app", "shop:runtime", "--store", "sqlite:///x.db"): "not both",
         ("--tokens", "missing.toml"): "Cannot read tokens",
     }.items():
         status, _, errors = cli("dashboard", *arguments)

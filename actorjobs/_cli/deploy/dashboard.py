@@ -32,7 +32,6 @@ SHUTDOWN_TIMEOUT = 3
 
 def dashboard(
     app_name: AppOption = None,
-    store: Annotated[str | None, typer.Option(help="The database URL, as an alternative to --app.")] = None,
     host: Annotated[
         str, typer.Option(help="The host to bind to. A non-loopback host requires --tokens or --authorize.")
     ] = "127.0.0.1",
@@ -67,14 +66,12 @@ def dashboard(
     The printed URL contains a new access token on every start, unless you pass --tokens
     or --authorize.
     """
-    if app_name is not None and store is not None:
-        raise InvalidOption("Specify --app or --store, not both. The application already has a store.")
     if tokens is None and authorize is None and not _is_loopback(host):
         raise InvalidOption(f"Anyone who can reach {host} could change any run. Pass --tokens or omit --host.")
     configure_logs(logging.INFO, "text")
     if root_path and not (root_path.startswith("/") and root_path.strip("/")):
         raise InvalidOption(f"Expected --root-path to be a path such as /ops/jobs, got {root_path!r}.")
-    runtime = load_app_if_any(app_name) if store is None else Runtime(store=store)
+    runtime = load_app_if_any(app_name)
     secret = None if tokens or authorize or no_token else secrets.token_urlsafe(SECRET_BYTES)
     options: dict[str, Any] = {"trace_url": trace_url, "login_url": login_url, "name": name, "environment": environment}
     app_factory = partial(create_dashboard, tokens=tokens, authorize=authorize, secret=secret, **options)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import TypeVar
 
 import typer
 
 from actorjobs._cli.app_loader import load_app_if_any
-from actorjobs._cli.connection import AppOption, JsonOption, connected_store
+from actorjobs._cli.connection import AppOption, JsonOption, connected_store, is_missing_file, require_store
 from actorjobs._cli.output import print_json, print_line
+from actorjobs._cli.store_options import get_store_option
 from actorjobs._store import NEEDED_VERSION, Store, redact_store_url, upgrade_sql
 from actorjobs.config import Settings, load_settings
 
@@ -18,47 +19,48 @@ app = typer.Typer(help="Upgrade and check the database schema.", no_args_is_help
 
 T = TypeVar("T")
 
-StoreOption = Annotated[str | None, typer.Option("--store", help="The database URL. Default: the configured store.")]
-
 
 @app.command()
-def upgrade(store: StoreOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+def upgrade(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Upgrade the schema to the version that this release requires."""
-    settings = _resolve_settings(store, app_name)
+    settings = _resolve_settings(app_name)
     _with_store(settings, Store.migrate)
     _print_version(NEEDED_VERSION, settings, as_json)
 
 
 @app.command()
-def downgrade(store: StoreOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+def downgrade(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Roll back the last schema upgrade.
 
     Run this with the newer release, after all processes have returned to the older one.
     """
-    settings = _resolve_settings(store, app_name)
+    settings = _resolve_settings(app_name)
+    require_store(settings)
     _with_store(settings, Store.downgrade)
     _print_version(_with_store(settings, Store.schema_version), settings, as_json)
 
 
 @app.command()
-def current(store: StoreOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+def current(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Show the current schema version."""
-    settings = _resolve_settings(store, app_name)
-    _print_version(_with_store(settings, Store.schema_version), settings, as_json)
+    settings = _resolve_settings(app_name)
+    version = None if is_missing_file(settings) else _with_store(settings, Store.schema_version)
+    _print_version(version, settings, as_json)
 
 
 @app.command()
-def check(store: StoreOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+def check(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Exit with status 1 if the schema is incompatible with this release."""
-    settings = _resolve_settings(store, app_name)
+    settings = _resolve_settings(app_name)
+    require_store(settings)
     _with_store(settings, Store.check_schema)
     _print_version(_with_store(settings, Store.schema_version), settings, as_json)
 
 
 @app.command()
-def sql(store: StoreOption = None, app_name: AppOption = None) -> None:
+def sql(app_name: AppOption = None) -> None:
     """Print the SQL that creates the schema, so that you can apply it manually."""
-    typer.echo(upgrade_sql(_resolve_settings(store, app_name).store_url))
+    typer.echo(upgrade_sql(_resolve_settings(app_name).store_url))
 
 
 def _print_version(version: str | None, settings: Settings, as_json: bool) -> None:
@@ -72,8 +74,9 @@ def _print_version(version: str | None, settings: Settings, as_json: bool) -> No
         print_line(f"{redact_store_url(settings.store_url)}: {status}")
 
 
-def _resolve_settings(store: str | None, app_name: str | None) -> Settings:
-    return load_settings(store_url=store) if store is not None else load_app_if_any(app_name).settings
+def _resolve_settings(app_name: str | None) -> Settings:
+    # With --store, the application need not be importable.
+    return load_settings() if get_store_option() else load_app_if_any(app_name).settings
 
 
 def _with_store(settings: Settings, work: Callable[[Store], Awaitable[T]]) -> T:

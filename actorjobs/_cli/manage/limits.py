@@ -58,6 +58,7 @@ def set_limit(
     usage = with_client(
         app_name,
         lambda runtime: runtime.limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason),
+        create=True,
     )
     print_limits([usage], as_json)
 
@@ -65,7 +66,9 @@ def set_limit(
 @app.command()
 def pause(key: Key, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Stop starting runs with this key. Running runs continue."""
-    print_limits([with_client(app_name, lambda runtime: runtime.limits.pause(key, reason=reason))], as_json)
+    print_limits(
+        [with_client(app_name, lambda runtime: runtime.limits.pause(key, reason=reason), create=True)], as_json
+    )
 
 
 @app.command()

@@ -36,7 +36,9 @@ def pause(
     as_json: JsonOption = False,
 ) -> None:
     """Pause a queue. Running runs continue, but no new runs start."""
-    _print_queues([with_client(app_name, lambda runtime: runtime.queues.pause(name, reason=reason))], as_json)
+    _print_queues(
+        [with_client(app_name, lambda runtime: runtime.queues.pause(name, reason=reason), create=True)], as_json
+    )
 
 
 @app.command()
@@ -58,7 +60,9 @@ def scale(
     """Override a queue's concurrency in every worker process until it is reset."""
     if (concurrency is None) is not reset:
         raise InvalidOption("Specify either a new concurrency or --reset.")
-    _print_queues([with_client(app_name, lambda runtime: runtime.queues.scale(name, concurrency))], as_json)
+    _print_queues(
+        [with_client(app_name, lambda runtime: runtime.queues.scale(name, concurrency), create=True)], as_json
+    )
 
 
 @app.command()

@@ -16,7 +16,7 @@ import typer
 from actorjobs._admin.diagnostics.explain import find_resumptions
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.app_loader import load_app_if_any
-from actorjobs._cli.connection import AppOption, JsonOption
+from actorjobs._cli.connection import AppOption, JsonOption, require_store
 from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.output import cell, print_error, print_json
 from actorjobs._cli.selection import Job, Queue, Tenant
@@ -55,8 +55,10 @@ def tail(
                 if lines == limit:
                     return
 
+    runtime = load_app_if_any(app_name)
+    require_store(runtime.settings)
     with suppress(KeyboardInterrupt):
-        asyncio.run(_run_until_interrupted(load_app_if_any(app_name), work))
+        asyncio.run(_run_until_interrupted(runtime, work))
 
 
 async def _is_resumption(runtime: Runtime, change: Change) -> bool:

@@ -167,7 +167,7 @@ def _change_limit(
         _print_counts(name, app_name, as_json)
         return
     key = limit_key("tenant", check_tenant(name))
-    print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key))], as_json)
+    print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key), create=True)], as_json)
 
 
 def _count_by_state(name: str, app_name: str | None) -> dict[RunState, int]:

@@ -273,7 +273,7 @@ def _encode_envelope(envelope: Envelope, tx: Transaction | None) -> dict[str, An
     if tx is not None:
         raise InvalidOption(
             "A child process cannot pass a transaction to its worker. Dispatch without tx=, or open a separate "
-            "client with `async with runtime.client()`."
+            "client with `runtime.client()` or `runtime.client_sync()`."
         )
     # Omit unset fields, so that the worker's runtime applies its defaults.
     return {**envelope.model_dump(mode="json", exclude_unset=True), "id": envelope.id}

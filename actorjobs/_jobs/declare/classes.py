@@ -27,6 +27,7 @@ from actorjobs._jobs.declare.signature import (
     unknown_type_error,
 )
 from actorjobs._jobs.definition import Definition, define, prefix_errors
+from actorjobs._jobs.dispatch.hints import add_dispatch_hints
 from actorjobs._jobs.dispatch.request import (
     ChainLink,
     Dispatchable,
@@ -407,6 +408,9 @@ class Job(Generic[P, R, C]):
 
 
 _RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS}
+
+
+add_dispatch_hints(Job)  # After `_RESERVED`, so that subclasses can use these names.
 
 
 def get_class_definition(cls: type[Job[Any, Any, Any]]) -> Definition:

@@ -56,7 +56,7 @@ class Chain(Generic[R_co]):
         """Create all runs of the chain atomically.
 
         Args:
-            tx: A SQLAlchemy session or connection to the store's database. The runs
+            tx: A session or connection to the store's database. The runs
                 exist only if this transaction commits.
 
         Returns:

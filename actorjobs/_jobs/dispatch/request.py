@@ -13,6 +13,7 @@ from typing_extensions import TypeVar, Unpack
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.dispatch.envelopes import Envelopes
+from actorjobs._jobs.dispatch.hints import add_dispatch_hints
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     RunReader,
@@ -469,6 +470,9 @@ class BaseDispatchable(Generic[R]):
 
     def __repr__(self) -> str:
         return f"<job {self._signature.name!r}>"
+
+
+add_dispatch_hints(BaseDispatchable)
 
 
 class Dispatchable(BaseDispatchable[R], Generic[P, R]):

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.transaction import Transaction
-from actorjobs._tasks import FORKED_MESSAGE
+from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
 
 T = TypeVar("T")
@@ -117,6 +117,8 @@ _open: dict[Dispatcher, AbstractEventLoop] = {}
 _opened_before_fork: list[Dispatcher] = []
 _global_overrides: list[Dispatcher] = []
 _default_factories: list[Callable[[], Dispatcher]] = []
+application_dispatchers: list[Callable[[], Dispatcher | None]] = []
+"""Functions that return the dispatcher of a framework's current application, if any."""
 
 
 def current_tenant() -> str | None:
@@ -299,9 +301,10 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 def find_dispatcher(job: str) -> Dispatcher:
     """Return the dispatcher to use for a job.
 
-    An override or the running handler's runtime takes precedence. Otherwise, if only
-    one dispatcher is open, it is used. If several are open, the one that has the job
-    registered is used. If none is open, the default factory supplies one.
+    An override or the running handler's runtime takes precedence, followed by the
+    current application's. Otherwise, if only one dispatcher is open, it is used. If
+    several are open, the one that has the job registered is used. If none is open, the
+    default factory supplies one.
 
     Raises:
         NoRuntime: No dispatcher is open, and there is no default.
@@ -313,6 +316,9 @@ def find_dispatcher(job: str) -> Dispatcher:
         return override
     if _global_overrides:
         return _global_overrides[-1]
+    for get_dispatcher in application_dispatchers:
+        if (current := get_dispatcher()) is not None:
+            return current
     # Drop dispatchers that were still open when their event loop closed.
     for stale in [dispatcher for dispatcher, loop in _open.items() if loop.is_closed()]:
         close_dispatcher(stale)
@@ -323,10 +329,7 @@ def find_dispatcher(job: str) -> Dispatcher:
     if not _open and _opened_before_fork:
         raise NoRuntime(FORKED_MESSAGE)
     if not _open:
-        raise NoRuntime(
-            f"No runtime is open to dispatch {job!r}. "
-            "Enter `async with runtime:` or `async with runtime.client():` first."
-        )
+        raise NoRuntime(f"No runtime is open to dispatch {job!r}. {how_to_open()}")
     candidates = [candidate for candidate in _open if candidate.has_job(job)]
     if len(candidates) == 1:
         return candidates[0]

@@ -39,7 +39,7 @@ from actorjobs._jobs.options.spec import Options, check_options, check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunCanceled, describe
 
@@ -343,7 +343,7 @@ class DurableContext(JobContext[C]):
         exactly once. Commit before the step returns.
 
         Args:
-            tx: A SQLAlchemy session or connection to the store's database.
+            tx: A session or connection to the store's database.
             result: The step's result. It must match the step's return annotation.
 
         Raises:
@@ -354,7 +354,7 @@ class DurableContext(JobContext[C]):
         current = self._running_step
         if current is None:
             raise InvalidOption("record_step_in() must be called inside a step.")
-        await current.record_in(tx, result)
+        await current.record_in(resolve_transaction(tx), result)
 
     def check_canceled(self) -> None:
         """Stop a `def` step if it has timed out or its attempt is being interrupted.

@@ -21,7 +21,7 @@ from actorjobs._jobs.options.unique import Unique, check_unique
 from actorjobs._model.retry import MAX_ATTEMPTS, Retry
 from actorjobs._model.run import After, is_run_id
 from actorjobs._model.tracestate import Relation
-from actorjobs._model.transaction import Transaction
+from actorjobs._model.transaction import Transaction, check_transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_choice, check_integer
@@ -179,14 +179,6 @@ def _to_dependency(value: object) -> After:
     if not isinstance(run_id, str) or not is_run_id(run_id):
         raise InvalidOption("after must contain run handles, batches, or their IDs, as in after=[run].")
     return value if isinstance(value, After) else After(id=run_id)
-
-
-def _check_transaction(value: object, name: str) -> Transaction:
-    if not isinstance(value, Transaction):
-        raise InvalidOption(
-            f"{name} must be a SQLAlchemy Session, AsyncSession, Connection, or AsyncConnection, got {describe(value)}."
-        )
-    return value
 
 
 def _check_aliases(value: object, name: str) -> tuple[str, ...]:
@@ -390,7 +382,7 @@ class EnvelopeOptions(_SharedOptions, total=False):
 class Options(EnvelopeOptions, total=False):
     """The options of a dispatch, which are the `EnvelopeOptions` plus `tx`."""
 
-    tx: Annotated[Transaction | None, _check_transaction]
+    tx: Annotated[Transaction | None, check_transaction]
     """A SQLAlchemy session or connection in which to store the run.
 
     The run exists only if this transaction commits. The transaction must be on the

@@ -277,5 +277,8 @@ class Producer(DispatchMixin, Dispatcher):
     @property
     def _session(self) -> _Session:
         if self._opened is None:
-            raise NoRuntime("This producer is not open. Use `async with producer:`.")
+            raise NoRuntime(
+                "This producer is not open. Open it on an event loop. In synchronous code, use a Runtime and "
+                "`with runtime.client_sync():`."
+            )
         return self._opened

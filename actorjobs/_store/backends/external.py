@@ -20,6 +20,7 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
+from actorjobs._store.sql.backend import make_external_dialect
 from actorjobs._store.sql.database import (
     Atomic,
     OnError,
@@ -35,15 +36,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
-
-
-def _make_external_dialect(dialect: Any) -> Any:
-    """Subclass a dialect so that the application controls connections and commits."""
-
-    def do_nothing(_dialect: object, _connection: object = None) -> None: ...
-
-    disabled = ("on_connect", "do_begin", "do_commit", "do_rollback", "do_close", "do_terminate")
-    return type(dialect.__name__, (dialect,), {"supports_statement_cache": True, **dict.fromkeys(disabled, do_nothing)})
 
 
 class ExternalDatabase:
@@ -85,7 +77,7 @@ class ExternalDatabase:
             raise InvalidOption(f"Unsupported driver {driver!r} for {backend}. Expected one of: {drivers}.")
         self._backend = BY_SCHEME[backend]
         self.errors = self._backend.errors
-        dialect = _make_external_dialect(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
+        dialect = make_external_dialect(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
         registry.impls[f"{backend}.external"] = lambda: dialect
         self.url = URL.create(f"{backend}+external", database=name)
         # This stays zero, because no other task can run while a transaction is open.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from sqlalchemy.engine import URL, make_url
+from sqlalchemy.engine import URL, Connection, make_url
 
+from actorjobs._model.transaction import Driver
 from actorjobs._store.schema.columns import SchemaAdapter
 from actorjobs._store.sql.database import Database, redact_url
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
@@ -23,6 +25,15 @@ class OpenDatabase(Protocol):
         With `inline`, its transactions may block the calling thread.
         """
         ...
+
+
+def make_external_dialect(dialect: Any) -> Any:
+    """Subclass a dialect so that the application controls connections and commits."""
+
+    def do_nothing(_dialect: object, _connection: object = None) -> None: ...
+
+    disabled = ("on_connect", "do_begin", "do_commit", "do_rollback", "do_close", "do_terminate")
+    return type(dialect.__name__, (dialect,), {"supports_statement_cache": True, **dict.fromkeys(disabled, do_nothing)})
 
 
 async def _no_info(_database: Database) -> None:
@@ -71,6 +82,8 @@ class Backend:
 
     It receives the driver connection, the topic and the number of due runs.
     """
+    borrow: Callable[[Any, Driver], AbstractContextManager[Connection]] | None = None
+    """A function that wraps a raw driver connection that was passed as `tx=`."""
 
     busy_connections: Callable[[URL], int] = lambda _url: 0
     """A function that returns the number of connections that a busy worker holds."""

@@ -200,7 +200,8 @@ def redact_url(url: URL, file: str | None = None) -> str:
     """Render a URL without its password, and with the absolute path of its `file`."""
     if file is not None:
         url = url.set(database=str(Path(file).absolute()))
-    return url.render_as_string(hide_password=True)
+    secrets = {name: "hidden" for name in url.query if "password" in name}  # Such as `sslpassword`.
+    return url.update_query_dict(secrets).render_as_string(hide_password=True)
 
 
 def permission_denied(error: DBAPIError, database: ErrorSource) -> StorePermissionDenied:

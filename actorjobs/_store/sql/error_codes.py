@@ -37,6 +37,8 @@ class ErrorCodes:
 
     Each code maps to the SQL that repairs the sequence.
     """
+    certificate_advice: str = ""
+    """The advice for a server certificate that fails verification."""
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
@@ -44,6 +46,8 @@ class ErrorCodes:
 
     def explain(self, error: BaseException) -> str | None:
         """Return the end of the sentence "The store at URL ...", or `None`."""
+        if "CERTIFICATE_VERIFY_FAILED" in str(error.orig if isinstance(error, DBAPIError) else error):
+            return f"has a certificate that could not be verified. {self.certificate_advice}"
         code = self.code(error)
         explanations = (
             (self.login_rejected, "rejected the login. Check the user and password in the URL."),

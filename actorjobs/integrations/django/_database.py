@@ -14,13 +14,15 @@ from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.sql.database import aborted_error
 from actorjobs.errors import InvalidOption
 
-UNSUPPORTED_URL_OPTIONS = frozenset(
+URL_OPTIONS = frozenset(
     {
-        *("options", "service", "passfile", "sslcert", "sslkey", "sslrootcert"),
-        *("ssl", "ssl_mode", "unix_socket", "read_default_file"),
+        *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
+        *("connect_timeout", "options", "target_session_attrs", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key"),
     }
 )
-"""The PostgreSQL and MySQL options that affect a connection's target or security."""
+"""The PostgreSQL and MySQL options that a store URL accepts under the same name."""
+CONNECTION_OPTIONS = ("ssl", "gss", "require", "service", "passfile", "hostaddr", "unix_socket", "read_default_file")
+"""The prefixes of the options that affect a connection's target or security."""
 
 
 def database_url(alias: str) -> str:
@@ -36,13 +38,16 @@ def database_url(alias: str) -> str:
         return f"sqlite:///{name}"
     # `None` means unset.
     driver_options = {key: value for key, value in config["OPTIONS"].items() if value is not None}
-    if unsupported := sorted(driver_options.keys() & UNSUPPORTED_URL_OPTIONS):
+    if isinstance(driver_options.get("ssl"), dict) and driver_options["ssl"]:  # MySQL's {"ca": ..., "cert": ...}
+        files: dict[str, Any] = driver_options.pop("ssl")
+        driver_options |= {f"ssl_{key}": value for key, value in files.items() if value is not None}
+    if unsupported := sorted(key for key in driver_options.keys() - URL_OPTIONS if key.startswith(CONNECTION_OPTIONS)):
         raise InvalidOption(
             f"DATABASES[{alias!r}] has the option {unsupported[0]!r}, which a worker's connections would ignore. "
             'Set the store URL explicitly with ACTORJOBS = {"store": "' + connection.vendor + '://..."}.'
         )
     user, password, host = (quote(str(config[key] or ""), safe="") for key in ("USER", "PASSWORD", "HOST"))
-    options = {key: value for key, value in driver_options.items() if key == "sslmode"}
+    options = {key: value for key, value in driver_options.items() if key in URL_OPTIONS}
     if host.startswith("%2F"):  # The host is the directory of a Unix socket.
         options["host"] = str(config["HOST"])
         host = ""

@@ -76,6 +76,37 @@ print(database_url("default"))
     assert process.stdout == "postgresql://ann:x@db/shop?sslmode=require\n"
 
 
+@pytest.mark.long
+def test_tls_options_are_passed_on_or_rejected() -> None:
+    code = """
+from types import SimpleNamespace
+from actorjobs import InvalidOption
+from actorjobs.integrations.django import _database
+
+def show(vendor, **options):
+    config = {"NAME": "shop", "HOST": "db", "PORT": "", "USER": "ann", "PASSWORD": "x", "OPTIONS": options}
+    _database.connections = {"default": SimpleNamespace(vendor=vendor, settings_dict=config)}
+    try:
+        print(_database.database_url("default").partition("?")[2])
+    except InvalidOption as error:
+        print("rejected", str(error).split("'")[3])
+
+show("postgresql", sslrootcert="/ca", channel_binding="require", connect_timeout=5, options="-c a=b", pool=True)
+show("mysql", ssl={"ca": "/ca"}, ssl_mode="VERIFY_CA", charset="utf8mb4")
+show("postgresql", ssl_min_protocol_version="TLSv1.3")
+show("mysql", ssl={"cipher": "AES"})
+show("mysql", ssl=True)
+"""
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert process.stdout.splitlines() == [
+        "sslrootcert=%2Fca&channel_binding=require&connect_timeout=5&options=-c+a%3Db",
+        "ssl_mode=VERIFY_CA&ssl_ca=%2Fca",
+        "rejected ssl_min_protocol_version",
+        "rejected ssl_cipher",
+        "rejected ssl",
+    ]
+
+
 def test_jobs(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases")
 

@@ -60,6 +60,17 @@ class PostgresServer:
         """Stop the server. The mode `fast` is a clean shutdown, and `immediate` is a crash."""
         await self._control("stop", "-m", mode)
 
+    async def require_tls(self, certificate: Path, key: Path, client_authority: Path) -> None:
+        """Restart with TLS only. The user `certified` needs a client certificate."""
+        for name, source in {"server.crt": certificate, "server.key": key, "root.crt": client_authority}.items():
+            shutil.copy(source, self._data / name)
+            (self._data / name).chmod(0o600)
+            shutil.chown(self._data / name, self._data.stat().st_uid)
+        (self._data / "postgresql.auto.conf").write_text("ssl = on\nssl_ca_file = 'root.crt'\n")
+        (self._data / "pg_hba.conf").write_text("hostssl all certified all cert\nhostssl all all all trust\n")
+        await self.stop("fast")
+        await self.start()
+
     async def _control(self, *arguments: str) -> None:
         await self._run("pg_ctl", "-w", "-D", str(self._data), *arguments)
 

@@ -6,7 +6,6 @@ per second.
 
 from __future__ import annotations
 
-import ssl
 import time
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
@@ -20,11 +19,12 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.backends.mysql.tls import pop_ssl_context
+from actorjobs._store.backends.url_options import check_no_other_options, check_not_repeated, pop_connect_timeout
 from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
     PooledDatabase,
-    describe_option,
     pool_options,
     set_tcp_timeouts,
 )
@@ -40,7 +40,7 @@ _DATA_ERROR_CODES = frozenset({1118, 1406, 3140, 3141, 4025})
 Most other data errors have their own exception class.
 """
 
-_SSL_MODES = ("off", "require", "verify")
+_OPTIONS = ("ssl", "ssl-mode", "sslaccept", "ssl_ca", "ssl_cert", "ssl_key", "connect_timeout", "pool_size")
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
 _STORE_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
 """The session settings for the store's own connections.
@@ -140,26 +140,15 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     """
     if url.database in (None, ""):
         raise InvalidOption("The database URL has no database name. Expected mysql://user:password@host/database.")
-    query = dict(url.query)
-    mode = query.pop("ssl", "off")
-    if mode not in _SSL_MODES:
-        raise InvalidOption(f"ssl must be one of: {', '.join(_SSL_MODES)}. Got {describe_option(mode)}.")
-    pool = pool_options(query)
-    if query:
-        raise InvalidOption(f"Unknown option {sorted(query)[0]!r} in the database URL. Expected ssl or pool_size.")
+    query: dict[str, Any] = dict(url.query)
+    check_not_repeated(query)
     arguments: dict[str, Any] = {
         "charset": "utf8mb4",
         "init_command": _SESSION,
-        "connect_timeout": CONNECT_TIMEOUT_SECONDS,
+        "connect_timeout": pop_connect_timeout(query) or CONNECT_TIMEOUT_SECONDS,
     }
-    if mode != "off":
-        arguments["ssl"] = _create_ssl_context(verify=mode == "verify")
+    if context := pop_ssl_context(query):
+        arguments["ssl"] = context
+    pool = pool_options(query)
+    check_no_other_options(query, _OPTIONS)
     return url.set(drivername="mysql+asyncmy", query={}), arguments, pool
-
-
-def _create_ssl_context(*, verify: bool) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    if not verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    return context

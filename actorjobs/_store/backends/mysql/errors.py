@@ -27,4 +27,5 @@ ERRORS = ErrorCodes(
     too_many_connections={1040, 1203},
     # An unknown column, table, or index, or a required column without a value.
     schema_mismatch={1054, 1146, 1176, 1364},
+    certificate_advice="Check the host name, and set ssl_ca= to your provider's CA file.",
 )

@@ -6,6 +6,7 @@ from typing import Any
 
 from sqlalchemy.engine import URL
 
+from actorjobs._store.backends.postgres.driver_connections import borrow
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_info
@@ -55,6 +56,7 @@ BACKEND = Backend(
     external_options={"use_native_hstore": False},
     is_aborted=_is_aborted,
     external_notify=_notify,
+    borrow=borrow,
     busy_connections=busy_connections,
     read_server_info=read_server_info,
 )

@@ -28,6 +28,13 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_connection_query, notify_parameters
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
+from actorjobs._store.backends.postgres.tls import pop_tls_options
+from actorjobs._store.backends.url_options import (
+    check_no_other_options,
+    check_not_repeated,
+    pop_choice,
+    pop_connect_timeout,
+)
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
 from actorjobs._store.sql.database import MarkHealthy, OnError, OnNotification, TransactionHint, in_background
 from actorjobs._store.sql.pooled import (
@@ -64,9 +71,12 @@ _LOST_STATEMENT = frozenset({"26000", "42P05"})
 _DATA_ERROR_CLASSES = ("22", "23", "54")
 """The SQLSTATE classes for invalid data, constraint violations, and exceeded limits."""
 DEFAULT_PORT = 5432
-_SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _SESSION_ATTRIBUTES = ("any", "read-write", "read-only", "primary", "standby", "prefer-standby")
-_OPTIONS = ("sslmode", "prepared_statements", "target_session_attrs", "application_name", "pool_size", "listen")
+_OPTIONS = (
+    *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
+    *("connect_timeout", "options", "target_session_attrs", "application_name", "host", "port"),
+    *("pool_size", "listen", "prepared_statements", "pgbouncer"),
+)
 
 
 class _Direct:
@@ -409,36 +419,44 @@ def _driver_settings(url: URL) -> _Settings:
     """
     if url.database in (None, ""):
         raise InvalidOption("The database URL has no database name. Expected postgresql://user:password@host/database.")
-    query = dict(url.query)
+    query: dict[str, Any] = dict(url.query)
+    check_not_repeated(query, allowed={"host"})
+    timeout = pop_connect_timeout(query)
     options: dict[str, Any] = {
         "async_creator_fn": connect,
-        "timeout": CONNECT_TIMEOUT_SECONDS,
+        "timeout": timeout or CONNECT_TIMEOUT_SECONDS,
         "command_timeout": STATEMENT_TIMEOUT_SECONDS,
         "server_settings": {"application_name": query.pop("application_name", "actorjobs")},
     }
-    mode = _pop_choice(query, "sslmode", _SSL_MODES)
-    if mode is not None:
-        options["ssl"] = mode
-    if _pop_choice(query, "prepared_statements", ("on", "off")) == "off":
+    if "options" in query:
+        options["server_settings"]["options"] = query.pop("options")
+    query.pop("supa", None)  # Supabase's label for the source of a URL.
+    if pop_choice(query, "pgbouncer", ("true", "false")) == "true":
+        query.setdefault("prepared_statements", "off")
+    if pop_choice(query, "prepared_statements", ("on", "off")) == "off":
         # With PgBouncer in transaction mode, a prepared statement may be gone by its
         # next use.
         options |= {"statement_cache_size": 0, "prepared_statement_cache_size": 0}
-    port = query.pop("port", url.port or DEFAULT_PORT)
-    hosts = query.pop("host", url.host)
-    session = _pop_choice(query, "target_session_attrs", _SESSION_ATTRIBUTES)
-    if isinstance(hosts, tuple):
-        options |= _parse_hosts(hosts, port) | {"timeout": HOST_TIMEOUT_SECONDS}
+    port = str(query.pop("port", url.port or DEFAULT_PORT))
+    if not _is_port(port):
+        raise InvalidOption(f"The port in the database URL must be between 1 and 65535, got {describe_option(port)}.")
+    hosts: Any = query.pop("host", url.host)
+    if query.get("channel_binding") == "require" and str(hosts or "/").startswith("/"):
+        raise InvalidOption("channel_binding=require needs TLS, which a Unix socket does not have. Use a host name.")
+    options |= pop_tls_options(query)
+    session = pop_choice(query, "target_session_attrs", _SESSION_ATTRIBUTES)
+    if hosts is not None and not isinstance(hosts, str):
+        options |= _parse_hosts(hosts, port) | {"timeout": timeout or HOST_TIMEOUT_SECONDS}
         session = session or "read-write"  # Only one of the servers accepts writes.
     elif hosts is not None:
-        options |= {"host": hosts, "port": int(str(port))}
+        options |= {"host": hosts, "port": int(port)}
+    elif "port" in url.query:
+        options["port"] = int(port)
     if session is not None:
         options["target_session_attrs"] = session
     listen = query.pop("listen", None)
     pool = pool_options(query)
-    if query:
-        raise InvalidOption(
-            f"Unknown option {sorted(query)[0]!r} in the database URL. Expected one of: {', '.join(_OPTIONS)}."
-        )
+    check_no_other_options(query, _OPTIONS)
     return _Settings(
         url=url.set(drivername="postgresql+asyncpg", query={}),
         options=options,
@@ -447,17 +465,14 @@ def _driver_settings(url: URL) -> _Settings:
     )
 
 
-def _pop_choice(query: dict[str, Any], name: str, choices: Sequence[str]) -> str | None:
-    value: str | None = query.pop(name, None)
-    if value is not None and value not in choices:
-        raise InvalidOption(f"{name} must be one of: {', '.join(choices)}. Got {describe_option(value)}.")
-    return value
+def _is_port(value: str) -> bool:
+    return value.isdecimal() and len(value) <= 5 and 0 < int(value) < 65536
 
 
 def _parse_hosts(hosts: Sequence[str], port: Any) -> dict[str, Any]:
     """Parse `host` or `host:port` strings into the driver's host and port lists."""
     parsed = [host.rpartition(":") if ":" in host and not host.endswith("]") else (host, "", port) for host in hosts]
-    if not all(host and str(number).isdecimal() and 0 < int(number) < 65536 for host, _, number in parsed):
+    if not all(host and _is_port(str(number)) for host, _, number in parsed):
         raise InvalidOption(
             "Each host in the database URL or in listen= must be NAME or NAME:PORT, with a port between 1 and 65535."
         )

@@ -1,7 +1,8 @@
 """The dialect for PostgreSQL.
 
 Inserting, claiming, and settling each take one round trip per group of runs. The
-group's rows are sent as a JSON array.
+group's rows are sent as a JSON array. The parameter's type is text, because a JSON codec
+on the application's connection would encode it again.
 
 Every statement that handles a group must lock its rows in ID order. Two statements that
 use different orders deadlock within seconds under load.
@@ -190,7 +191,7 @@ WITH d AS MATERIALIZED (
     t.now + d.expires_in * interval '1 second' AS expires_at,
     t.now + d.key_expires_in * interval '1 second' AS key_expires_at,
     d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
-  FROM json_to_recordset(CAST(:rows AS json)) AS d
+  FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS d
     ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8,
     key_expires_in float8, period float8, large_index int),
     (SELECT {{now}} AS now) t)
@@ -321,7 +322,8 @@ _IS_IN_RUN_ROW = IN_RUN_ROW_SQL.format("l")
 _SETTLE = f"""
 WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
-  SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id uuid, attempt int, owner text, outcome text,
+  SELECT * FROM json_to_recordset(CAST(CAST(:rows AS text) AS json))
+    AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
     actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
     large_index int)),
@@ -364,7 +366,7 @@ SELECT {_ID_TEXT}, attempt, owner, state FROM settled
 _SAVE_STEPS = f"""
 INSERT INTO actorjobs_steps (run_id, {", ".join(STEP_COLUMNS)}, at)
 SELECT d.run_id, {", ".join(f"d.{name}" for name in STEP_COLUMNS)}, {{now}}
-FROM json_to_recordset(CAST(:rows AS json)) AS d
+FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS d
   (run_id uuid, owner text, {", ".join(_column_definition(name, steps) for name in STEP_COLUMNS)})
   JOIN actorjobs_runs r ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
 ORDER BY d.run_id, d.name
@@ -375,7 +377,7 @@ RETURNING CAST(run_id AS text), name
 # Rows are found, locked and joined as in `_SETTLE`.
 _SAVE_PROGRESS = """
 WITH d AS MATERIALIZED (
-  SELECT * FROM json_to_recordset(CAST(:rows AS json))
+  SELECT * FROM json_to_recordset(CAST(CAST(:rows AS text) AS json))
     AS d (run_id uuid, attempt int, owner text, progress text, checkpoint text)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state FROM actorjobs_runs

@@ -35,4 +35,8 @@ ERRORS = ErrorCodes(
     # CONFLICT.
     schema_mismatch={"42P01", "42703", "42883", "42804", "42P10"},
     stale_sequence={_STALE_SEQUENCE: REPAIR_SQL},
+    certificate_advice=(
+        "Check the host name, and set sslrootcert= to your provider's CA file. Because asyncpg has no channel "
+        "binding, channel_binding=require also verifies the certificate."
+    ),
 )

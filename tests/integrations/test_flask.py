@@ -1,0 +1,139 @@
+"""The Flask extension, in the test client and under Gunicorn."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import httpx
+import pytest
+from flask import Flask, abort, g, request
+
+import actorjobs as aj
+from actorjobs._jobs.dispatch.routing import dispatching_everywhere_through
+from actorjobs.integrations.flask import ActorJobs
+from actorjobs.testing import RecordingDispatcher
+from tests.support.waiting import TIMEOUT_SECONDS
+
+TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
+MakeApp = Callable[[str], Flask]
+
+
+@aj.job("flask:mail")
+def mail() -> None: ...
+
+
+@pytest.fixture
+def make_app() -> Iterator[MakeApp]:
+    extensions: list[ActorJobs] = []
+
+    def make(store: str) -> Flask:
+        app = Flask(__name__)
+        extensions.append(ActorJobs(aj.Runtime(store=store, jobs=[mail]), app, tenant=lambda _: g.tenant))
+
+        @app.before_request
+        def authenticate() -> None:
+            g.tenant = request.headers.get("X-Tenant")
+
+        @app.post("/")
+        def sign_up() -> str:
+            return abort(409) if request.args else mail.dispatch_sync().id
+
+        return app
+
+    yield make
+    for extension in extensions:
+        extension.close()
+
+
+def list_runs(app: Flask) -> list[aj.Run]:
+    runtime: aj.Runtime = app.extensions["actorjobs"].runtime
+    with app.app_context():
+        return list(runtime.run_sync(runtime.runs.list))
+
+
+def test_views_dispatch_with_the_tenant_and_trace(make_app: MakeApp, sqlite_url: str) -> None:
+    app = make_app(sqlite_url)
+    client = app.test_client()
+    first = client.post("/", headers={"X-Tenant": "acme", "Traceparent": f"00-{TRACE_ID}-00f067aa0ba902b7-01"}).text
+    assert client.post("/?fail=1", headers={"X-Tenant": "acme"}).status_code == 409
+    assert aj.current_tenant() is None
+    second = client.post("/").text
+    assert client.post("/", headers={"X-Tenant": "x" * 129}).status_code == 400
+    runs = {run.id: (run.tenant, TRACE_ID in str(run.traceparent)) for run in list_runs(app)}
+    assert runs == {first: ("acme", True), second: (None, False)}
+
+
+def test_concurrent_first_requests_share_one_client(make_app: MakeApp, sqlite_url: str) -> None:
+    app = make_app(sqlite_url)
+    with ThreadPoolExecutor(8) as threads:
+        assert set(threads.map(lambda _: app.test_client().post("/").status_code, range(8))) == {200}
+    assert len(list_runs(app)) == 8
+
+
+def test_each_application_uses_its_own_runtime(make_app: MakeApp, sqlite_url: str, runs_url: str) -> None:
+    apps = [make_app(sqlite_url), make_app(runs_url)]
+    ids = [[app.test_client().post("/").text] for app in apps]
+    assert [[run.id for run in list_runs(app)] for app in apps] == ids
+
+
+def test_failure_to_open_is_retried(make_app: MakeApp, tmp_path: Path) -> None:
+    client = make_app(f"sqlite:///{tmp_path}/later/runs.db").test_client()
+    assert client.post("/").status_code == 500
+    (tmp_path / "later").mkdir()
+    assert client.post("/").status_code == 200
+
+
+def test_testing_dispatcher_keeps_the_store_closed(make_app: MakeApp, tmp_path: Path) -> None:
+    recorder = RecordingDispatcher()
+    with dispatching_everywhere_through(recorder):
+        make_app(f"sqlite:///{tmp_path}/runs.db").test_client().post("/")
+    assert len(recorder.dispatches) == 1
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("worker", ["gthread", "gevent"])
+async def test_preload_on_sqlite(sqlite_url: str, worker: str) -> None:
+    await check_gunicorn(sqlite_url, worker)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("worker", ["gthread", "gevent"])
+async def test_fork_after_a_dispatch_on_postgres(postgres_url: str, worker: str) -> None:
+    await check_gunicorn(postgres_url.replace("127.0.0.1", "localhost"), worker, DISPATCH_AT_IMPORT="1")
+
+
+async def check_gunicorn(url: str, worker: str, **variables: str) -> None:
+    """Check that preloaded workers dispatch with each request's tenant, and exit cleanly."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        server = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "gunicorn", "--preload", "-w2", "--threads=4", "-k", worker, "--timeout=0"),
+            *("-b", f"fd://{listener.fileno()}", "tests.integrations.flask_app:app"),
+            cwd=Path(__file__).parents[2],
+            env=os.environ | {"STORE_URL": url} | variables,
+            pass_fds=[listener.fileno()],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
+        base_url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    try:
+        async with httpx.AsyncClient(base_url=base_url, timeout=TIMEOUT_SECONDS, trust_env=False) as client:
+            responses = await asyncio.gather(*(client.post(f"/{order}?tenant=t{order}") for order in range(20)))
+    finally:
+        server.terminate()
+        output = (await server.communicate())[0].decode()
+
+    assert {response.status_code for response in responses} == {200}, output
+    assert "Traceback" not in output, output
+    assert "SIGKILL" not in output, output
+    async with aj.Runtime(store=url).client() as runtime:
+        for order, response in enumerate(responses):
+            run = await runtime.runs.get(response.text)
+            assert (run.payload, run.tenant) == ({"order": order}, f"t{order}")
