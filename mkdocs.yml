@@ -98,6 +98,7 @@ nav:
           - docs/integrations/embedding.md
           - docs/integrations/django.md
           - docs/integrations/flask.md
+          - docs/integrations/orms.md
           - docs/integrations/alembic.md
       - Recipes:
           - docs/recipes/email.md
@@ -123,6 +124,7 @@ nav:
           - docs/production/scaling.md
       - Security:
           - docs/security/permissions.md
+          - docs/security/row-level-security.md
           - docs/security/encryption.md
           - docs/security/gdpr.md
           - docs/security/audit-log.md

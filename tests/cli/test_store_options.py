@@ -76,7 +76,13 @@ def test_invalid_env_file_is_rejected(cli: Cli, shell: Shell) -> None:
 READ_ONLY = [
     *("runs list", "runs count", "runs show abcdef12", "runs explain abcdef12", "runs tail", "batches list"),
     *("runs cancel --all --dry-run", "queues list", "limits list", "schedules list", "errors list", "audit list"),
-    *("audit export", "tenants export acme", "tenants pause acme --dry-run", "privacy find --where email=a", "db check"),
+    *(
+        "audit export",
+        "tenants export acme",
+        "tenants pause acme --dry-run",
+        "privacy find --where email=a",
+        "db check",
+    ),
 ]
 
 

@@ -143,11 +143,10 @@ async def test_writes_follow_the_transaction(postgres_url: str, begin: Begin) ->
 async def test_handlers_complete_and_record_steps(postgres_url: str, begin: Begin) -> None:
     @aj.job("kinds:pay")
     async def pay(ctx: aj.JobContext, commit: bool) -> str:
-        with suppress(Rollback):
-            async with begin(postgres_url) as tx:
-                await ctx.complete_in(tx, "in the transaction")
-                if not commit:
-                    raise Rollback
+        async with begin(postgres_url) as tx:
+            await ctx.complete_in(tx, "in the transaction")
+            if not commit:
+                raise aj.Fail("rolled back")
         return "returned"
 
     @aj.job("kinds:ship")
@@ -161,7 +160,8 @@ async def test_handlers_complete_and_record_steps(postgres_url: str, begin: Begi
 
     async with aj.Runtime(store=postgres_url, jobs=[pay, ship]):
         assert await (await pay.dispatch(True)).result(TIMEOUT_SECONDS) == "in the transaction"
-        assert await (await pay.dispatch(False)).result(TIMEOUT_SECONDS) == "returned"
+        with pytest.raises(aj.RunFailed, match="rolled back"):
+            await (await pay.dispatch(False)).result(TIMEOUT_SECONDS)
         assert await (await ship.dispatch()).result(TIMEOUT_SECONDS) == "booked"
 
 

@@ -285,7 +285,10 @@ class SqliteDatabase:
     async def close(self) -> None:
         _open_databases.discard(self)
         with ThreadPoolExecutor(1) as closer:
-            await self._run_in_thread(closer, self._shut_down)
+            try:
+                await self._run_in_thread(closer, self._shut_down)
+            except StoreUnavailable:  # In an `atexit` function, executors accept no more work.
+                _call_without_fork(self._shut_down)
         if self._async_engine is not None:
             await self._async_engine.dispose()
 
