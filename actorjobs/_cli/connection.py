@@ -42,8 +42,8 @@ def require_store(settings: Settings) -> None:
     """Raise `StoreUnavailable` if opening the store would create a SQLite file."""
     if is_missing_file(settings):
         raise StoreUnavailable(
-            f"There is no store at {redact_store_url(settings.store_url)}. Select yours with --store, --env-file or "
-            "--app, or create this one with `actorjobs db upgrade`."
+            f"There is no store at {redact_store_url(settings.store_url)}. Run `actorjobs db upgrade` to create it, "
+            "or select another with --store, --env-file or --app."
         )
 
 

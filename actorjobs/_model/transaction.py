@@ -94,7 +94,7 @@ def resolve_transaction(value: Any) -> Transaction:
     if driver is not None:
         _check_driver_connection(value, driver)
     elif _is_scoped(value):
-        # Under `run_sync`, this would create a session for the loop's thread, which nobody commits.
+        # Under `run_sync`, this would create a session for the loop's thread, which is never committed.
         if asyncio._get_running_loop() and not iscoroutinefunction(value.commit) and not value.registry.has():
             raise InvalidOption(
                 "The scoped session in tx= has no session on the event loop's thread. Get the session first, in the "

@@ -3,6 +3,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -104,6 +105,12 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     shell = Shell(tmp_path)
     yield shell
     shell.close()
+
+
+@pytest.fixture
+def empty_store(shell: Shell, sqlite_template: Path) -> None:
+    """Create the default store, which most commands do not create by themselves."""
+    shutil.copy(sqlite_template, shell.directory / "actorjobs.db")
 
 
 get_command_cached = functools.cache(typer.main.get_command)

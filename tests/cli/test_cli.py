@@ -223,6 +223,7 @@ def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
         (("runs", "--nonsense"), 2, "No such option"),
     ],
 )
+@pytest.mark.usefixtures("empty_store")
 def test_invalid_input_is_reported_without_a_traceback(
     cli: Cli, arguments: tuple[str, ...], status: int, expected: str
 ) -> None:
@@ -246,6 +247,7 @@ def test_invalid_input_is_reported_without_a_traceback(
         ("ACTORJOBS_APP", "nothing", "module:attribute"),
     ],
 )
+@pytest.mark.usefixtures("empty_store")
 def test_invalid_environment_variables_are_reported(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
 ) -> None:

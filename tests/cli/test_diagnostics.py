@@ -307,6 +307,7 @@ class FakeTerminal(io.StringIO):
         (("--since", "lately", "--yes"), "--since must be a time"),
     ],
 )
+@pytest.mark.usefixtures("empty_store")
 def test_rejects_invalid_selections(cli: Cli, action: str, arguments: tuple[str, ...], expected: str) -> None:
     status, output, errors = cli("runs", action, *arguments)
     assert status == 2, errors
@@ -314,6 +315,7 @@ def test_rejects_invalid_selections(cli: Cli, action: str, arguments: tuple[str,
     assert "Traceback" not in output + errors
 
 
+@pytest.mark.usefixtures("empty_store")
 def test_rejects_states_that_the_action_does_not_apply_to(cli: Cli) -> None:
     for arguments in (
         ("cancel", "--state", "succeeded"),

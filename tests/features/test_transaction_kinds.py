@@ -14,7 +14,7 @@ import pytest
 from psycopg.rows import dict_row
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
@@ -290,7 +290,7 @@ def test_testing_dispatchers_follow_a_scoped_session(make: Callable[[], Any]) ->
         end()
         assert dispatcher.accept_sync(envelope.model_copy()).existing is is_kept
     with pytest.raises(aj.InvalidOption, match="tx must be"):
-        dispatcher.accept_sync(mail.envelope(), tx=Session)
+        dispatcher.accept_sync(mail.envelope(), tx=sessionmaker())
 
 
 async def test_schedule_follows_the_transaction(every_url: str) -> None:
