@@ -40,6 +40,7 @@ def test_accepted_run_is_reported_when_the_disk_is_full(shell: Shell, cli: Cli, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["--help", "runs list", "runs list --json", "db sql"])
+@pytest.mark.usefixtures("empty_store")
 def test_reports_unwritable_output(shell: Shell, command: str) -> None:
     result = run_redirected(shell, "/dev/full", *command.split())
     assert result.stderr.endswith("actorjobs: Cannot write to standard output: No space left on device\n")

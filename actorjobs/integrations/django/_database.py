@@ -38,6 +38,8 @@ def database_url(alias: str) -> str:
         return f"sqlite:///{name}"
     # `None` means unset.
     driver_options = {key: value for key, value in config["OPTIONS"].items() if value is not None}
+    if driver_options.get("gssencmode") in ("disable", "prefer"):  # Neither asks for something that asyncpg lacks.
+        del driver_options["gssencmode"]
     if isinstance(driver_options.get("ssl"), dict) and driver_options["ssl"]:  # MySQL's {"ca": ..., "cert": ...}
         files: dict[str, Any] = driver_options.pop("ssl")
         driver_options |= {f"ssl_{key}": value for key, value in files.items() if value is not None}

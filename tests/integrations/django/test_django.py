@@ -96,6 +96,8 @@ show("mysql", ssl={"ca": "/ca"}, ssl_mode="VERIFY_CA", charset="utf8mb4")
 show("postgresql", ssl_min_protocol_version="TLSv1.3")
 show("mysql", ssl={"cipher": "AES"})
 show("mysql", ssl=True)
+show("postgresql", gssencmode="require")
+show("postgresql", gssencmode="disable")
 """
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert process.stdout.splitlines() == [
@@ -104,6 +106,8 @@ show("mysql", ssl=True)
         "rejected ssl_min_protocol_version",
         "rejected ssl_cipher",
         "rejected ssl",
+        "rejected gssencmode",
+        "",
     ]
 
 
