@@ -115,7 +115,7 @@ class Events:
 
     def accepted_in(self, tx: Any, dispatches: Sequence[Dispatched]) -> None:
         """Report dispatches once the caller's transaction has committed."""
-        self._after_commit(tx, partial(self.accepted, dispatches, in_tx=True))
+        self.after_commit(tx, partial(self.accepted, dispatches, in_tx=True))
 
     def due(self, attempts: Sequence[NextAttempt]) -> None:
         """Notify the workers of waiting runs that have become due."""
@@ -124,9 +124,9 @@ class Events:
 
     def due_in(self, tx: Any, attempts: Sequence[NextAttempt]) -> None:
         """Notify the workers of due runs once the caller's transaction has committed."""
-        self._after_commit(tx, partial(self.due, attempts))
+        self.after_commit(tx, partial(self.due, attempts))
 
-    def _after_commit(self, tx: Any, call: Callable[[], object]) -> None:
+    def after_commit(self, tx: Any, call: Callable[[], object]) -> None:
         """Schedule `call` on the event loop once `tx` commits, from whichever thread.
 
         Plain connections do not report commits, and the runtime may close before the

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
-from fastapi import Depends, FastAPI, Header, HTTPException
+from fastapi import Depends, FastAPI, Header, HTTPException, Query
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -34,6 +34,13 @@ class Document(Base):
     tenant: Mapped[str] = mapped_column(default=aj.current_tenant)
     run_id: Mapped[str | None]
     words: Mapped[int | None]
+
+
+class Subscription(Base):
+    __tablename__ = "subscriptions"
+
+    tenant: Mapped[str] = mapped_column(primary_key=True)
+    hour: Mapped[int]
 
 
 async def get_session() -> AsyncIterator[AsyncSession]:
@@ -83,16 +90,24 @@ class Upload(BaseModel):
 
 @app.post("/documents", status_code=202)
 async def upload(body: Upload, session: AsyncSession = Depends(get_session)) -> dict[str, int]:
-    """Store a document, its run, and the tenant's nightly report in one transaction."""
+    """Store a document and its run in one transaction."""
     document = Document()
     session.add(document)
     await session.flush()
     document_id = document.id
     document.run_id = (await index.options(tx=session).dispatch(document_id, body.text)).id
-    tenant = aj.current_tenant()
-    await runtime.schedules.put(aj.Schedule(f"report:{tenant}", job=report, cron="0 3 * * *", tenant=tenant), tx=session)
     await session.commit()  # FastAPI would run the provider's commit only after it has sent the response.
     return {"id": document_id}
+
+
+@app.put("/report", status_code=204)
+async def subscribe(hour: Annotated[int, Query(ge=0, le=23)], session: AsyncSession = Depends(get_session)) -> None:
+    """Store the tenant's subscription and its schedule in one transaction."""
+    tenant = aj.current_tenant()
+    await session.merge(Subscription(tenant=tenant, hour=hour))
+    schedule = aj.Schedule(f"report:{tenant}", job=report, cron=f"0 {hour} * * *", tenant=tenant)
+    await runtime.schedules.put(schedule, tx=session)
+    await session.commit()
 
 
 @app.get("/documents/{document_id}")

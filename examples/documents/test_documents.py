@@ -5,17 +5,20 @@ from collections.abc import AsyncIterator, Callable
 
 import httpx
 import pytest
-from documents import Base, app, get_session, runtime
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from actorjobs.testing.harness import JobHarness
+from documents import Base, app, get_session, runtime
 
 ACME = {"x-tenant": "acme"}
 
 
 @pytest.fixture
 async def jobs(job_harness: Callable[..., JobHarness]) -> AsyncIterator[JobHarness]:
-    async with job_harness(runtime, store=os.environ["ACTORJOBS_STORE_URL"]) as harness, app.router.lifespan_context(app):
+    async with (
+        job_harness(runtime, store=os.environ["ACTORJOBS_STORE_URL"]) as harness,
+        app.router.lifespan_context(app),
+    ):
         yield harness
         async with runtime.store.engine.begin() as connection:
             await connection.run_sync(Base.metadata.drop_all)
@@ -38,6 +41,7 @@ async def test_large_document_is_indexed_for_its_tenant(client: httpx.AsyncClien
 async def test_each_tenant_gets_a_nightly_report(client: httpx.AsyncClient, jobs: JobHarness) -> None:
     for tenant, text in (("acme", "green tea"), ("acme", "teapot"), ("globex", "kettle")):
         await client.post("/documents", json={"text": text}, headers={"x-tenant": tenant})
+        await client.put("/report?hour=3", headers={"x-tenant": tenant})
     await jobs.advance(hours=4)
     reports = await runtime.runs.list(job="documents:report")
     assert sorted((run.tenant, run.result) for run in reports) == [("acme", 3), ("globex", 1)]
@@ -57,5 +61,7 @@ async def test_failed_commit_leaves_no_run_or_schedule(
     monkeypatch.setitem(app.dependency_overrides, get_session, get_failing_session)
     with pytest.raises(ConnectionError):
         await client.post("/documents", json={"text": "tea"}, headers=ACME)
+    with pytest.raises(ConnectionError):
+        await client.put("/report?hour=3", headers=ACME)
     assert not await runtime.runs.list()
     assert not await runtime.schedules.list()

@@ -116,8 +116,8 @@ def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
 
 
 def test_warns_when_it_creates_a_new_store(cli: Cli) -> None:
-    assert "Created a new store at sqlite:///" in cli("runs", "list")[2]
-    assert cli("runs", "list")[2] == ""
+    assert "Created a new store at sqlite:///" in cli("queues", "pause", "emails")[2]
+    assert cli("queues", "pause", "emails")[2] == ""
 
 
 @pytest.mark.long
@@ -223,6 +223,7 @@ def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
         (("runs", "--nonsense"), 2, "No such option"),
     ],
 )
+@pytest.mark.usefixtures("empty_store")
 def test_invalid_input_is_reported_without_a_traceback(
     cli: Cli, arguments: tuple[str, ...], status: int, expected: str
 ) -> None:
@@ -246,6 +247,7 @@ def test_invalid_input_is_reported_without_a_traceback(
         ("ACTORJOBS_APP", "nothing", "module:attribute"),
     ],
 )
+@pytest.mark.usefixtures("empty_store")
 def test_invalid_environment_variables_are_reported(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
 ) -> None:

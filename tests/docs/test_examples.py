@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -108,6 +109,14 @@ def servers(postgres_url: str, rabbitmq_server: str) -> Iterator[dict[str, str]]
 @pytest.mark.parametrize("name", sorted(EXPECTED_OUTPUT))
 def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str, str], tmp_path: Path) -> None:
     assert_expected_output(name, run_python([str(EXAMPLES / f"{name}.py")], tmp_path, **servers))
+
+
+@pytest.mark.long
+def test_document_service(postgres_url: str, tmp_path: Path) -> None:
+    url = postgres_url.replace("postgresql://", "postgres://") + "?sslmode=prefer&connect_timeout=60&pgbouncer=true"
+    shutil.copytree(EXAMPLES / "documents", tmp_path, dirs_exist_ok=True)
+    result = run_python(["-m", "pytest", "-o", "asyncio_mode=auto"], tmp_path, ACTORJOBS_STORE_URL=url)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.long
