@@ -48,7 +48,7 @@ Row: TypeAlias = Mapping[Any, Any]
 
 
 @cache
-def _binary_columns(table: Table) -> Sequence[str]:
+def binary_columns(table: Table) -> Sequence[str]:
     return [sys.intern(f"{column.name}") for column in table.columns if isinstance(column.type, HexBytes)]
 
 
@@ -57,7 +57,7 @@ def pack_row(table: Table, row: dict[str, Any], pack: Callable[[str], Any] = to_
 
     Raw SQL needs this on databases without a UUID type.
     """
-    for name in _binary_columns(table):
+    for name in binary_columns(table):
         if text := row.get(name):
             row[name] = pack(text)
     return row

@@ -40,6 +40,7 @@ from actorjobs._store.sql.rows import (
     STEP_COLUMNS,
     UPSERT_STEP_SQL,
     Row,
+    binary_columns,
     needs_attempt_row,
     pack_row,
     settled_row,
@@ -51,10 +52,8 @@ from actorjobs._store.sql.syntax import SqlSyntax
 _ID_TEXT = SqliteSchema.id_text.format("id")
 _ID_INDEX = list(CLAIM_COLUMNS).index("run_id")
 
-_ADD = f"""
-INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))})
-VALUES ({", ".join("?" * (len(COLUMNS) + len(TIMESTAMP_COLUMNS) + 1))})
-"""
+_ADD_COLUMNS = (*COLUMNS, *TIMESTAMP_COLUMNS)
+_BINARY_COLUMNS = frozenset(binary_columns(runs))
 
 # Use one UNION arm per priority, so that each is an index seek regardless of how many
 # runs are scheduled for later.
@@ -172,16 +171,16 @@ class SqliteDialect(Dialect):
     ) -> list[bool]:
         now = self._clock.now()
         cursor = _driver_cursor(connection)
-        rows = [(namespace, *pack_row(runs, add_timestamps(run, now, to_micros)).values()) for run in new]
+        statement, rows = _build_insert(namespace, [add_timestamps(run, now, to_micros) for run in new])
         if len(rows) < LARGE_INSERT_SIZE:
-            return [_changes_row(cursor, _ADD, row) for row in rows]
+            return [_changes_row(cursor, statement, row) for row in rows]
         # The insert blocks other writers, so try `executemany` first. It is twice as
         # fast, but does not report which rows were skipped.
         cursor.execute("SAVEPOINT many")
-        cursor.executemany(_ADD, rows)
+        cursor.executemany(statement, rows)
         if cursor.rowcount < len(rows):
             cursor.execute("ROLLBACK TO many")
-            return [_changes_row(cursor, _ADD, row) for row in rows]
+            return [_changes_row(cursor, statement, row) for row in rows]
         cursor.execute("RELEASE many")
         return [True] * len(rows)
 
@@ -279,6 +278,22 @@ class SqliteDialect(Dialect):
         column = case((func.json_valid(column), column))
         kind = func.json_type(column, sql_path)
         return case((kind.in_(["true", "false"]), kind), else_=cast(func.json_extract(column, sql_path), Text))
+
+
+def _build_insert(namespace: str, rows: Sequence[Row]) -> tuple[str, list[tuple[Any, ...]]]:
+    """Return the statement that inserts a run, and its parameters for each row.
+
+    Columns that are null in every row are omitted, because `sqlite3` looks for an adapter
+    for each `None`, which takes longer than binding a value.
+    """
+    names = ["namespace"]
+    columns: list[Sequence[Any]] = [[namespace] * len(rows)]
+    for name, values in zip(_ADD_COLUMNS, zip(*(row.values() for row in rows), strict=True), strict=False):
+        if values.count(None) < len(rows):
+            names.append(name)
+            columns.append([value and to_bytes(value) for value in values] if name in _BINARY_COLUMNS else values)
+    statement = f"INSERT OR IGNORE INTO actorjobs_runs ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
+    return statement, list(zip(*columns, strict=True))
 
 
 def _driver_cursor(connection: Connection) -> sqlite3.Cursor:
