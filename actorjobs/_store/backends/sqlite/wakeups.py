@@ -22,6 +22,7 @@ PENDING = b"p"
 
 WATCH_SECONDS = 3.0
 """The time for which a worker keeps checking the file after a `PENDING` signal."""
+FIRST_CHECK_SECONDS = 0.002
 STALE_SECONDS = 60.0
 """The age above which a socket that refuses signals cannot be one that is being bound."""
 MAX_ADDRESS_BYTES = 100
@@ -90,7 +91,8 @@ class WakeupListener:
 
     def __init__(self) -> None:
         self._signaled = asyncio.Event()
-        self._watch_until = 0.0
+        self._pending_at = -math.inf
+        self._is_bound = True
 
     @contextmanager
     def bind(self, database: str, name: str) -> Generator[None]:
@@ -105,7 +107,7 @@ class WakeupListener:
                     _share_like(database, directory, address)
                 loop.add_reader(receiver.fileno(), self._receive, receiver)
             except OSError:  # For example, the file system has no sockets.
-                self._watch_until = math.inf
+                self._is_bound = False
             try:
                 yield
             finally:
@@ -117,12 +119,15 @@ class WakeupListener:
         with suppress(BlockingIOError):
             while True:
                 if receiver.recv(1) == PENDING:
-                    self._watch_until = time.monotonic() + WATCH_SECONDS
+                    self._pending_at = time.monotonic()
         self._signaled.set()
 
     async def wait(self, interval: float) -> None:
-        """Wait for a signal, or for `interval` seconds while a commit is expected."""
+        """Wait for a signal, or for up to `interval` seconds while a commit is expected."""
+        elapsed = time.monotonic() - self._pending_at
+        # Most transactions commit right after their dispatch, so the first checks come sooner.
+        timeout = min(max(elapsed, FIRST_CHECK_SECONDS), interval)
         with suppress(TimeoutError):
-            async with asyncio.timeout(interval if time.monotonic() < self._watch_until else None):
+            async with asyncio.timeout(timeout if elapsed < WATCH_SECONDS or not self._is_bound else None):
                 await self._signaled.wait()
         self._signaled.clear()
