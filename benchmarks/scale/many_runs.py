@@ -150,7 +150,7 @@ PAGES = (
         "/queues",
         "/workers",
     ),
-    *("/jobs", "/runs/bulk?verb=retry&scope=all&q=state:dead_lettered"),
+    *("/jobs", "/runs/bulk?action=retry&scope=all&q=state:dead_lettered"),
 )
 
 

@@ -42,7 +42,7 @@ FIRST_INDEXED_WINDOW = 1_000
 SCAN_SECONDS = 1.0
 """The default time after which a scan returns a partial page."""
 FEW = 5_000
-MAX_PROBED = 200_000
+MAX_PROBED = 100_000
 """The number of index entries that a scan may read once, to skip a range without matches."""
 ID_BATCH_SIZE = 500
 
@@ -154,7 +154,8 @@ class Scan:
                 continue
             keep(results)
             window_seconds = time.monotonic() - window_started
-            if may_skip and cursor is not None and not results:
+            # Skipping takes a while too, so it is not worth trying for a short gap.
+            if may_skip and cursor is not None and not results and time.monotonic() - started >= timeout / 4:
                 may_skip = False
                 cursor = await self._skip_other_states(cursor)
             time_left = timeout - (time.monotonic() - started)
