@@ -99,7 +99,7 @@ IN_BATCH_SQL = "batch IS NOT NULL"
 IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL)"
 """The condition that the settlement `{0}` is recorded in the run's own row.
 
-Most runs succeed at once, and the row of a succeeded run never changes its attempt. A
+Most runs need one attempt, and the row of a succeeded run never changes its attempt. A
 success has an error if its result was rejected.
 """
 

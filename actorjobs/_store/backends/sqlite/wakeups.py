@@ -42,7 +42,7 @@ def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None 
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
             for name in names:
-                # A full buffer is no loss, because that worker is about to wake up.
+                # A worker whose buffer is full is about to wake up anyway.
                 with suppress(OSError), _address(directory, name) as address:
                     try:
                         sender.sendto(signal, address)
