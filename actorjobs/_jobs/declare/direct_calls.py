@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 def call_directly(definition: Definition | None, handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a handler with the tenant of its test context, enforcing the durable rules."""
-    arguments = () if running_handler.get() is not None else (*args, *kwargs.values())
+    arguments: list[Any] = [] if running_handler.get() is not None else [*args, *kwargs.values()]
     ctx: JobContext[Any] | None = next(filter(lambda value: isinstance(value, JobContext), arguments), None)
     if ctx is None:
         return handler(*args, **kwargs)

@@ -277,7 +277,8 @@ class Attempts:
 def _sanitize_claim(row: Row) -> Claim:
     row, _ = sanitize_row(runs, row)
     values: dict[str, Any] = {field: row[column] for field, column in CLAIM_COLUMNS.items()}
-    return Claim(**values | {"tenant": row["tenant"] or None})
+    values["tenant"] = row["tenant"] or None
+    return Claim(**values)
 
 
 def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> dict[_OutcomeKey, RunState]:

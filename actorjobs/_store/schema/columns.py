@@ -334,8 +334,8 @@ def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> Col
     values = list(ids or ())
     is_id = isinstance(column.type, Uuid)
     items: Any = bindparam(name, values, expanding=True, type_=Uuid(strict=False) if is_id else None)
-    array: Any = _IdArray(bindparam(name, values, type_=_ValidIds())) if is_id else bindparam(name, values)
-    return _Among(column.in_(items), column == any_(array))
+    array: Any = bindparam(name, values, type_=_ValidIds() if is_id else None)
+    return _Among(column.in_(items), column == any_(_IdArray(array) if is_id else array))
 
 
 class _Among(FunctionElement[bool]):
