@@ -70,7 +70,7 @@ class JobHarness:
                 "Pass other jobs and options to the runtime itself."
             )
         else:
-            self.runtime = jobs[0]
+            self.runtime = next(iter(jobs))
         self._configure = partial(self.runtime._in_harness, self.clock, context, **settings)
         self._committed = _CommittedRuns()
         self._closing = AsyncExitStack()

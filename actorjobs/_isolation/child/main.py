@@ -40,7 +40,7 @@ from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.log_capture import install_capture
-from actorjobs._jobs.logs import KeepLogs, LogSink
+from actorjobs._jobs.logs import KeepLogs, LogSink, RawLine
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid
@@ -205,7 +205,11 @@ class Child:
         if keep.all_loggers:
             install_capture()
         run = message["run"]
-        return LogSink(keep, lambda line: self._pipe.send({"kind": "line", "run": run, "line": tuple(line)}))
+
+        def send(line: RawLine) -> None:
+            self._pipe.send({"kind": "line", "run": run, "line": tuple(line)})
+
+        return LogSink(keep, send)
 
     def _get_tracer(self, message: Message) -> Tracer | None:
         """Return a tracer for spans under the attempt, if the worker is tracing."""

@@ -22,8 +22,9 @@ class _Hint:
 
     def __get__(self, instance: object, owner: type) -> Any:
         target = owner if instance is None else instance
+        inherited: Any = super(self._cls, target)  # pyright: ignore[reportUnknownVariableType]
         try:
-            return getattr(super(self._cls, target), self._name)  # A mixin may define the name.
+            return getattr(inherited, self._name)  # A mixin may define the name.
         except AttributeError:
             job = getattr(target, "__name__", "job")
             raise AttributeError(

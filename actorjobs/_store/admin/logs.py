@@ -21,7 +21,7 @@ MAX_LOGGED_ATTEMPTS: Final = 20
 def fetch_logs(context: StoreContext, connection: Connection, run_id: str) -> list[LogLine]:
     """Return the lines of a run's attempts, oldest first."""
     query = (
-        select(attempts.c["run_id", "number", "ended_at", "log"])
+        select(*attempts.c["run_id", "number", "ended_at", "log"])
         .where(attempts.c.run_id == run_id, attempts.c.log.is_not(None))
         .order_by(attempts.c.number.desc())
         .limit(MAX_LOGGED_ATTEMPTS)

@@ -210,7 +210,7 @@ class MysqlDialect(Dialect):
     def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
         for chunk in split_by_size(rows, lambda row: max_bytes(row.values()), MAX_STATEMENT_SIZE):
-            encoded = [
+            encoded: list[dict[str, Any]] = [
                 {**row, **{name: row[name] and to_naive(row[name]) for name in ("due_at", "started_at")}}
                 for row in chunk
             ]

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from actorjobs.testing.harness import JobHarness
-from documents import Base, app, get_session, runtime
+from documents.service import Base, app, get_session, runtime
 
 ACME = {"x-tenant": "acme"}
 

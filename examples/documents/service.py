@@ -1,10 +1,10 @@
 """A multi-tenant document service on FastAPI and PostgreSQL.
 
-Run these commands in this directory, with the last two servers in their own terminals:
+Run these commands in `examples/`, with each server in its own terminal:
     export ACTORJOBS_STORE_URL='postgres://user:password@host/db?sslmode=require'
     actorjobs db upgrade
-    uvicorn documents:app
-    actorjobs worker documents:runtime
+    uvicorn documents.service:app
+    actorjobs worker documents.service:runtime
     curl localhost:8000/documents -H 'x-tenant: acme' --json '{"text": "To be or not"}'
 """
 
@@ -105,7 +105,7 @@ async def subscribe(hour: Annotated[int, Query(ge=0, le=23)], session: AsyncSess
     """Store the tenant's subscription and its schedule in one transaction."""
     tenant = aj.current_tenant()
     await session.merge(Subscription(tenant=tenant, hour=hour))
-    schedule = aj.Schedule(f"report:{tenant}", job=report, cron=f"0 {hour} * * *", tenant=tenant)
+    schedule = aj.Schedule(f"report:{tenant}", job=report.options(tenant=tenant), cron=f"0 {hour} * * *")
     await runtime.schedules.put(schedule, tx=session)
     await session.commit()
 
