@@ -16,13 +16,13 @@ from typing import Any, Final, cast
 from urllib.parse import quote, quote_plus
 
 from actorjobs._codec.error_info import clip
+from actorjobs._codec.size_limits import MAX_SIZE
 from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
 from actorjobs._codec.url_credentials import REDACTED as REDACTED
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 
 UNKNOWN: Final = "Redacted because this job's secret fields are unknown. Start a worker for the job, or use --app."
-MAX_TEXT_LENGTH: Final = 200_000
 MIN_SECRET_LENGTH: Final = 4
 """The minimum length at which a secret is also redacted inside longer words.
 
@@ -39,8 +39,8 @@ OTHER_JSON_FIELDS: Final[Mapping[str, Any]] = {"constructor_args": {}, "meta": {
 Each name maps to the value that is shown instead if the run's job is unknown.
 """
 _SECRET_NAME = re.compile(
-    r"passw|passphrase|pwd|secret|token(?!s_)|(api|access|client|private)_?key|authorization|bearer|cookie|credential"
-    r"|(^|_)otp(_|$)",
+    r"passw|passphrase|pwd|secret|token(?!s_)|(api|access|client|private)[_-]?key|authorization|bearer|cookie"
+    r"|credential|(^|_)otp(_|$)",
     re.IGNORECASE,
 )
 _ASSIGNED = re.compile(
@@ -166,7 +166,7 @@ class Redactor:
             return REDACTED
         if not isinstance(value, str):
             return value
-        text = clip(value, MAX_TEXT_LENGTH)  # This also redacts passwords in URLs.
+        text = clip(value, MAX_SIZE)  # This also redacts passwords in URLs.
         return _ASSIGNED.sub(rf"\1{REDACTED}", text) if len(self._values) > MAX_SECRETS else self._redact_content(text)
 
     def _redact_key(self, key: str, position: int) -> str:

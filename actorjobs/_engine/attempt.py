@@ -20,7 +20,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult, decide
-from actorjobs._model.run import CancelReason, Outcome, new_traceparent, parse_trace_id
+from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import start_task
 from actorjobs.errors import IgnoredCancellation
@@ -109,7 +109,7 @@ class RunningAttempt:
         self._started_after = 0.0
         self._timeout: float | None = None
         self._is_isolated = False
-        self._completion: AttemptResult | None = None
+        self._completion: Callable[[], Awaitable[CallResult]] | None = None
         self._task: asyncio.Task[CallResult] | None = None
         self._cancellation: Cancellation | None = None
         self._result: asyncio.Future[CallResult] = asyncio.get_running_loop().create_future()
@@ -159,8 +159,8 @@ class RunningAttempt:
     async def call(self, work: Coroutine[Any, Any, CallResult], variables: Context) -> CallResult:
         """Run the handler in its own task, and wait until it finishes or is abandoned.
 
-        The context's supervisor, if any, has the last word on the result. If `success`
-        was called, its result is returned unless the handler raises.
+        The context's supervisor, if any, has the last word on the result. If `complete`
+        was called, it supplies the result unless the handler raises.
         """
         self._started_after = self._clock.monotonic() - self._claimed_at
         if self.slot.loan is not None:
@@ -181,7 +181,7 @@ class RunningAttempt:
             for timer in self._timers:
                 timer.cancel()
         if self._completion is not None and not isinstance(result, BaseException):
-            result = self._completion
+            result = await self._completion()
         supervisor = self.supervisor
         return result if supervisor is None else supervisor.conclude(result)
 
@@ -253,18 +253,14 @@ class RunningAttempt:
         elif isinstance(result, BaseException):
             codec.clear_frames(result)  # The handler was abandoned earlier, so its error is discarded.
 
-    def success(self, definition: Definition, value: Any) -> AttemptResult:
-        """Return the result for a success that the handler commits itself.
+    def complete(self, confirm: Callable[[], Awaitable[CallResult]]) -> None:
+        """Note that the handler commits its own success, which `confirm` verifies later.
 
         The run may then finish before its handler does, so a lost lease no longer
         cancels the handler.
-
-        Raises:
-            ResultInvalid: The value cannot be stored.
         """
         self._survives_lease = True
-        self._completion = AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
-        return self._completion
+        self._completion = confirm
 
     async def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""

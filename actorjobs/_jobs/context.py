@@ -295,7 +295,8 @@ class JobContext(DispatchMixin, Generic[C]):
 
         Your changes and the run's success commit together, so the changes take effect
         exactly once. Commit and return promptly. After the commit, anything that the
-        handler returns or raises is ignored.
+        handler returns or raises is ignored. If the handler returns without the commit,
+        the attempt fails with `TransactionRolledBack`.
 
         Args:
             tx: A session or connection to the store's database.

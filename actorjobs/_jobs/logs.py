@@ -104,11 +104,21 @@ def _format(record: logging.LogRecord) -> tuple[str, str]:
     if error and not traceback:
         traceback = _formatter.formatException(get_exc_info(error))
     pairs = (
-        f"{name}={REDACTED if is_secret_name(name) else repr(value)}"
+        f"{name}={REDACTED if is_secret_name(name) else repr(_redact_nested(value))}"
         for name, value in fields.items()
         if not name.startswith("_")
     )
     return " ".join([message, *pairs]), traceback
+
+
+def _redact_nested(value: Any) -> Any:
+    """Redact the items with secret names in nested containers, such as HTTP headers."""
+    if isinstance(value, Mapping):
+        items = cast("Mapping[object, Any]", value).items()
+        return {key: REDACTED if is_secret_name(str(key)) else _redact_nested(item) for key, item in items}
+    if type(value) in (list, tuple):
+        return type(value)(map(_redact_nested, value))  # pyright: ignore[reportUnknownVariableType]
+    return value
 
 
 def get_exc_info(error: object) -> Any:

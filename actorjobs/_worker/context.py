@@ -12,6 +12,7 @@ from typing import Any
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
+from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
 from actorjobs._jobs.context import ContextInternals
@@ -22,13 +23,13 @@ from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.run import CancelReason, RunState, parse_batch_id
+from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
-from actorjobs.errors import ActorJobsError, LeaseLost
+from actorjobs.errors import ActorJobsError, LeaseLost, TransactionRolledBack
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -172,11 +173,24 @@ class StoreBackend:
         await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        settlement = await self.attempt.settlement(self.attempt.success(self.definition, result))
+        success = AttemptResult(outcome=Outcome.SUCCEEDED, value=self.definition.encode_result(result))
+        self.attempt.complete(partial(self._confirm, success))
+        settlement = await self.attempt.settlement(success)
         if await self.services.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
             raise LeaseLost(
                 f"Run {settlement.claim.run_id} is now owned by another worker. Do not commit the transaction."
             )
+
+    async def _confirm(self, success: AttemptResult) -> CallResult:
+        """Return the success if its transaction has committed, or else an error."""
+        run_id = self.attempt.claim.run_id
+        # Retention may already have deleted a run that has succeeded.
+        if (await self.services.store.runs.states([run_id])).get(run_id, RunState.SUCCEEDED) is RunState.SUCCEEDED:
+            return success
+        return TransactionRolledBack(
+            "The handler called complete_in(), but its transaction was not committed, so its changes were lost. "
+            "Commit before the handler returns, or in the teardown of the session's provider."
+        )
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)

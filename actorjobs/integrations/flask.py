@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import Context
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 try:
@@ -20,7 +20,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
-from actorjobs._jobs.dispatch.routing import application_dispatchers, tenant
+from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption, describe
@@ -109,7 +109,14 @@ class ActorJobs:
                 Context().run(stack.enter_context, self.runtime.client_sync())
                 atexit.register(self.close)
 
+    @cached_property
+    def _is_on_sqlite(self) -> bool:
+        return self.runtime.settings.store_url.startswith("sqlite")
+
     def _call_view(self, call: Callable[..., Any], *args: Any) -> Any:
+        # Opening a SQLite store can need the write lock, which the view's own transaction may hold by then.
+        if not self.runtime.is_open and find_dispatcher("") is self.runtime and self._is_on_sqlite:
+            self._open()
         with ExitStack() as stack:
             stack.enter_context(within_trace_of({name.lower(): value for name, value in request.headers.items()}))
             if self._resolve_tenant is not None and request.routing_exception is None:

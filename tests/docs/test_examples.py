@@ -115,7 +115,8 @@ def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str,
 def test_document_service(postgres_url: str, tmp_path: Path) -> None:
     url = postgres_url.replace("postgresql://", "postgres://") + "?sslmode=prefer&connect_timeout=60&pgbouncer=true"
     shutil.copytree(EXAMPLES / "documents", tmp_path / "documents")
-    result = run_python(["-m", "pytest", "-o", "asyncio_mode=auto"], tmp_path, ACTORJOBS_STORE_URL=url)
+    options = ["-o", "asyncio_mode=auto", "-o", "asyncio_default_fixture_loop_scope=function"]
+    result = run_python(["-m", "pytest", *options], tmp_path, ACTORJOBS_STORE_URL=url)
     assert result.returncode == 0, result.stdout + result.stderr
 
 

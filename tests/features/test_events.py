@@ -75,7 +75,8 @@ async def check_complete_in(url: str) -> None:
             await ctx.complete_in(session, f"counted {scenario}")
             if scenario == "fails before" and ctx.attempt == 1:
                 raise ConnectionError("before the commit")
-            await session.commit()
+            if (scenario, ctx.attempt) != ("forgets", 1):
+                await session.commit()
         if scenario == "fails after":
             raise ConnectionError("after the commit")
         return None  # type: ignore[return-value]  # The return value is ignored.
@@ -85,14 +86,15 @@ async def check_complete_in(url: str) -> None:
         async with runtime.store.engine.begin() as connection:
             await connection.execute(text("DROP TABLE IF EXISTS effects"))
             await connection.execute(text("CREATE TABLE effects (run VARCHAR(36))"))
-        runs = {scenario: await count.dispatch(scenario) for scenario in ("plainly", "fails before", "fails after")}
+        retried = ("fails before", "forgets")
+        runs = {scenario: await count.dispatch(scenario) for scenario in ("plainly", "fails after", *retried)}
         for scenario, run in runs.items():
             assert await run.result(timeout=60) == f"counted {scenario}"
         outcomes = {
             scenario: [attempt.outcome for attempt in await runtime.runs.attempts(run.id)]
             for scenario, run in runs.items()
         }
-        assert outcomes == {scenario: ["succeeded"] for scenario in runs} | {"fails before": ["failed", "succeeded"]}
+        assert outcomes == {scenario: ["failed"] * (scenario in retried) + ["succeeded"] for scenario in runs}
         async with runtime.store.engine.begin() as connection:
             effects = list((await connection.execute(text("SELECT run FROM effects"))).scalars())
             await connection.execute(text("DROP TABLE effects"))

@@ -153,6 +153,16 @@ async def test_secret_is_redacted_before_its_line_is_truncated(make_runtime: Mak
     assert len(lines[1]) <= 4096
 
 
+async def test_nested_secret_fields_are_redacted(make_runtime: MakeRuntime) -> None:
+    @aj.job("logs:headers")
+    async def call(ctx: aj.JobContext) -> None:
+        ctx.log.info("sent", extra={"requests": [{"Authorization": "Bearer abc", "X-Api-Key": "def", 1: "kept"}]})
+
+    async with make_runtime(call) as runtime:
+        [line] = await finish(runtime, await call.dispatch())
+    assert line == f"sent requests={[{'Authorization': REDACTED, 'X-Api-Key': REDACTED, 1: 'kept'}]}"
+
+
 async def test_fields_tracebacks_and_bad_calls_are_kept(make_runtime: MakeRuntime) -> None:
     @aj.job("logs:odd")
     async def odd(ctx: aj.JobContext) -> Card:

@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 from flask import Flask, abort, g, request
+from sqlalchemy import NullPool, create_engine
 
 import actorjobs as aj
 from actorjobs._jobs.dispatch.routing import dispatching_everywhere_through
@@ -81,6 +82,20 @@ def test_each_application_uses_its_own_runtime(make_app: MakeApp, sqlite_url: st
     apps = [make_app(sqlite_url), make_app(runs_url)]
     ids = [[app.test_client().post("/").text] for app in apps]
     assert [[run.id for run in list_runs(app)] for app in apps] == ids
+
+
+def test_first_request_can_write_to_a_new_sqlite_file_before_it_dispatches(make_app: MakeApp, tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    app = make_app(url)
+
+    @app.post("/orders")
+    def order() -> str:
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE orders (number integer)")
+            connection.exec_driver_sql("INSERT INTO orders VALUES (1)")
+            return mail.options(tx=connection).dispatch_sync().id
+
+    assert [app.test_client().post("/orders").text] == [run.id for run in list_runs(app)]
 
 
 def test_failure_to_open_is_retried(make_app: MakeApp, tmp_path: Path) -> None:

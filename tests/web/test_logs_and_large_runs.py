@@ -56,5 +56,6 @@ async def test_large_payload_is_accepted_but_not_listed(shop: Shop) -> None:
     # The result repeats a secret that only the payload identifies.
     assert (run["state"], run["payload"], run["result"]) == ("succeeded", None, None)
     assert {"payload", "result"} <= set(run["omitted"])
+    assert (await shop.browser.get(f"/ops/jobs/api/v1/runs/{run_id}")).json()["payload"]["text"] == "x" * 2_100_000
     assert run_id in await shop.text("/runs")
     assert run_id not in await shop.text("/api/v1/runs", q=SECRET)

@@ -121,7 +121,7 @@ class RunStore(Repository):
     async def states(self, run_ids: Sequence[str]) -> Mapping[str, RunState]:
         """Return the states of the runs that exist, by ID.
 
-        Use this only in the single task that reads on behalf of all callers.
+        The read bypasses the request limiter, so the number of callers must be bounded.
         """
         ids = list(run_ids)
         namespace = self._context.namespace
