@@ -172,7 +172,7 @@ async def test_child_holds_no_descriptor_of_another_process(app: App, mode: str)
     server = child["parent"]
     worker = parent_of(server)
     own = set(child["descriptors"])
-    files = {target for target in own if target.startswith("/")}
+    files = {target for target in own if target.startswith("/") and "libffi" not in target}  # It may open itself.
     channels = {target for target in own if target.startswith(("socket:", "pipe:"))}
     assert len(files) == 5, files  # The null device, and the application's four files.
     assert child["is_locked"]  # The sibling's lock on an inherited file excludes this child.
