@@ -176,7 +176,7 @@ def encode_lines(lines: list[RawLine], redact: Callable[[str], str]) -> str:
         message = clip(redact(line.message), MAX_LINE_BYTES)
         if line.traceback:
             message += "\n" + clip(redact(line.traceback), MAX_LINE_BYTES, keep_end=True)
-        rows.append((round(line.created, 3), line.level, line.logger, message))
+        rows.append((round(line.created, 3), line.level, redact(line.logger), message))
     return orjson.dumps(rows).decode()
 
 

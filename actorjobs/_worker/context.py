@@ -33,6 +33,8 @@ from actorjobs.errors import ActorJobsError, LeaseLost, TransactionRolledBack
 
 logger = logging.getLogger("actorjobs.worker")
 
+WITHHELD = "The log was discarded, because it may contain secrets from a result that could not be stored."
+
 
 class ContextBuilder:
     """The engine's `ContextFactory`, which adds batches, journals, checkpoints, and logs."""
@@ -136,6 +138,8 @@ async def _encode_log(
     if not log:
         return None
     claim = attempt.claim
+    if result.outcome is Outcome.SUCCEEDED and result.error is not None and definition.has_secret_result:
+        return encode_lines([log.lines()[-1]._replace(level="WARNING", message=WITHHELD, traceback="")], str)
     try:
         ctx = attempt.ctx
         texts = group_by_hidden_fields(get_journal(ctx).entries.values() if isinstance(ctx, DurableContext) else ())

@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 import structlog
+from pydantic import BaseModel, Field
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
 from actorjobs._codec.redaction import REDACTED
+from actorjobs._worker.context import WITHHELD
 from tests.conftest import MakeRuntime
 from tests.features.isolated_jobs import Card, log_and_hang, pay, pay_isolated
 from tests.support.waiting import becomes
@@ -151,6 +153,22 @@ async def test_secret_is_redacted_before_its_line_is_truncated(make_runtime: Mak
         lines = await finish(runtime, await say.dispatch([f"using {password}", "x" * 9000], password))
     assert lines[0] == f"using {REDACTED}"
     assert len(lines[1]) <= 4096
+
+
+class Grant(BaseModel):
+    code: str = Field(repr=False)
+    padding: str
+
+
+@pytest.mark.parametrize(("padding", "expected"), [(0, f"issued {REDACTED}"), (300_000, WITHHELD)])
+async def test_secret_in_a_result_never_reaches_the_log(make_runtime: MakeRuntime, padding: int, expected: str) -> None:
+    @aj.job("logs:grant")
+    async def grant(ctx: aj.JobContext) -> Grant:
+        ctx.log.info("issued correct-horse")
+        return Grant(code="correct-horse", padding="x" * padding)
+
+    async with make_runtime(grant) as runtime:
+        assert await finish(runtime, await grant.dispatch()) == [expected]
 
 
 async def test_nested_secret_fields_are_redacted(make_runtime: MakeRuntime) -> None:

@@ -118,6 +118,11 @@ class JobSignature:
         no_repr = no_repr_fields(self.payload.codec.annotation) | no_repr_fields(self.result.annotation)
         return self.payload.codec.secret_names | self.result.secret_names | no_repr
 
+    @property
+    def has_secret_result(self) -> bool:
+        """Whether the result type has fields to redact."""
+        return bool(self.result.secret_names or no_repr_fields(self.result.annotation))
+
     def decode_result(self, json_value: Any) -> Any:
         """Convert a stored result to the result type.
 
