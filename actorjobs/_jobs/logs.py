@@ -117,7 +117,7 @@ def _redact_nested(value: Any) -> Any:
         items = cast("Mapping[object, Any]", value).items()
         return {key: REDACTED if is_secret_name(str(key)) else _redact_nested(item) for key, item in items}
     if type(value) in (list, tuple):
-        return type(value)(map(_redact_nested, value))  # pyright: ignore[reportUnknownVariableType]
+        return type(value)(map(_redact_nested, value))
     return value
 
 

@@ -25,7 +25,11 @@ NAMES = {
     *(name for backend in BACKENDS for driver in backend.external_drivers.items() for name in driver),
 }
 CODES: set[object] = {
-    code for backend in BACKENDS for codes in vars(backend.errors).values() if not callable(codes) for code in codes
+    code
+    for backend in BACKENDS
+    for codes in vars(backend.errors).values()
+    if not callable(codes) and not isinstance(codes, str)
+    for code in codes
 }
 NAME_OR_PREFIX = re.compile(rf"({'|'.join(NAMES)})([:+]/{{0,2}})?", re.IGNORECASE)
 

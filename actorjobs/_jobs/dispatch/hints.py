@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 FOREIGN_METHODS = ("delay", "apply_async", "send", "defer", "enqueue")
 
@@ -22,7 +22,7 @@ class _Hint:
 
     def __get__(self, instance: object, owner: type) -> Any:
         target = owner if instance is None else instance
-        inherited: Any = super(self._cls, target)  # pyright: ignore[reportUnknownVariableType]
+        inherited = cast("object", super(self._cls, target))
         try:
             return getattr(inherited, self._name)  # A mixin may define the name.
         except AttributeError:
