@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from inspect import iscoroutinefunction
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Final, Literal, Protocol, TypeAlias
 
 from actorjobs.errors import InvalidOption, describe
 
@@ -42,6 +42,7 @@ connection. Each can be synchronous or asynchronous.
 """
 
 Driver: TypeAlias = Literal["asyncpg", "psycopg", "psycopg_async"]
+SYNC_DRIVER: Final = "psycopg"
 
 STORE_CONNECTION = "actorjobs_store"
 """The key in SQLAlchemy's `Connection.info` that marks the store's own connections."""

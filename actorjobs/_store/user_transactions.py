@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
-from actorjobs._model.transaction import Driver, Transaction, get_driver
+from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
@@ -79,8 +79,8 @@ class UserTransactions:
     ) -> T:
         """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
         with self._translate_errors():
-            if get_driver(tx) == "psycopg":
-                return self._run_on_driver_connection(tx, "psycopg", work)
+            if get_driver(tx) == SYNC_DRIVER:
+                return self._run_on_driver_connection(tx, SYNC_DRIVER, work)
             connection = _get_sync_connection(tx)
             if connection is None:
                 raise InvalidOption(
@@ -106,7 +106,7 @@ class UserTransactions:
         """
         borrow = self._context.backend.borrow
         if borrow is None:
-            raise self._wrong_database("postgresql")
+            raise self._wrong_database("a PostgreSQL server")
         with (
             suppress_instrumentation(),
             borrow(tx, driver) as connection,

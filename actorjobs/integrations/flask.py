@@ -23,6 +23,7 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime import Runtime
+from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs.errors import InvalidOption, describe
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
@@ -110,12 +111,12 @@ class ActorJobs:
                 atexit.register(self.close)
 
     @cached_property
-    def _is_on_sqlite(self) -> bool:
-        return self.runtime.settings.store_url.startswith("sqlite")
+    def _is_embedded(self) -> bool:
+        return database_path(parse_url(self.runtime.settings.store_url)) is not None
 
     def _call_view(self, call: Callable[..., Any], *args: Any) -> Any:
         # Opening a SQLite store can need the write lock, which the view's own transaction may hold by then.
-        if not self.runtime.is_open and find_dispatcher("") is self.runtime and self._is_on_sqlite:
+        if not self.runtime.is_open and find_dispatcher("") is self.runtime and self._is_embedded:
             self._open()
         with ExitStack() as stack:
             stack.enter_context(within_trace_of({name.lower(): value for name, value in request.headers.items()}))

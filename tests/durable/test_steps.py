@@ -322,12 +322,11 @@ async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str,
         await ctx.step(f"order {ctx.attempt}", Approval)
         await helper(ctx)
 
-    async with JobHarness(before, note, store=sqlite_url) as harness:
+    async with JobHarness(before, note, store=sqlite_url, namespace="default") as harness:
         handle = await before.dispatch()
         await harness.drain()
         assert not (await harness.runtime.runs.list(search=handle.id[-8:])).runs  # The child's key contains the ID.
-    namespace = harness.runtime.settings.namespace
-    async with aj.Runtime(store=sqlite_url, namespace=namespace, jobs=[after]).client() as runtime:
+    async with aj.Runtime(store=sqlite_url, jobs=[after]).client() as runtime:
         checked = await runtime.check_pending()
     names = [runs.reason.partition(":")[0] for runs in checked.incompatible]
     assert (names, checked.unchecked) == (([], {"durable:job": [name]}) if name == "removed" else ([name], {}))

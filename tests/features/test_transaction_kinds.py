@@ -182,7 +182,7 @@ async def test_connection_to_another_database_is_rejected(
     finally:
         await drop_database(postgres_server, other_url)
     async with aj.Runtime(store=sqlite_url, jobs=[mail]).client(), begin(postgres_url) as tx:
-        with pytest.raises(aj.InvalidOption, match="got a transaction on postgresql"):
+        with pytest.raises(aj.InvalidOption, match="got a transaction on a PostgreSQL server"):
             await mail.options(tx=tx).dispatch()
 
 

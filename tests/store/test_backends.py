@@ -36,6 +36,8 @@ NAME_OR_PREFIX = re.compile(rf"({'|'.join(NAMES)})([:+]/{{0,2}})?", re.IGNORECAS
 ALLOWED = {
     # The one list of backends.
     "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},
+    # The public API names the drivers whose raw connections `tx=` accepts.
+    "_model/transaction.py": {"asyncpg", "psycopg"},
     # Django's settings hold a path for this vendor, and a host and a user for all others.
     "integrations/django/_database.py": {"sqlite"},
 }

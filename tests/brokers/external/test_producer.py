@@ -228,7 +228,7 @@ async def test_operations_that_need_the_database_say_so(broker: Broker, producer
         handle.replay,
         lambda: producer.when_reachable(embed=True).__aenter__(),
     ):
-        with pytest.raises(aj.StoreRequired, match=r"needs the database.*runtime\.client\(\)"):
+        with pytest.raises(aj.StoreRequired, match=r"needs the database.*Use a Runtime.*client\(\)"):
             await operation()
     assert await broker.depth(broker.work) == 1
 
