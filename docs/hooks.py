@@ -25,6 +25,7 @@ PUBLISHED = (
     "actorjobs/web/static/icon.svg",
     "docs/reference/asyncapi.yaml",
     "examples/nodejs/*.*",
+    "examples/documents/*.py",
     "compose.yaml",
 )
 CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"

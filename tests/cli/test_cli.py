@@ -149,7 +149,7 @@ def test_prints_the_version(cli: Cli) -> None:
 @pytest.mark.long
 def test_shell_completion_suggests_commands(shell: Shell) -> None:
     variables = {"_ACTORJOBS_COMPLETE": "complete_bash", "COMP_WORDS": "actorjobs runs l", "COMP_CWORD": "2"}
-    assert shell(**variables).stdout.split() == ["list"]
+    assert shell(**variables).stdout.split() == ["list", "logs"]
 
 
 def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:

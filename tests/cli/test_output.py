@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 
 import pytest
@@ -11,6 +12,8 @@ from actorjobs._cli.output import print_table
 from tests.cli.conftest import Cli, Shell
 
 MAIL = '{"email": "ada"}'
+
+DISK_FULL = "actorjobs: Cannot write to standard output: No space left on device"
 
 
 def run_redirected(shell: Shell, path: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -27,6 +30,10 @@ def run_redirected(shell: Shell, path: str, *arguments: str) -> subprocess.Compl
         )
 
 
+def read_error(line: str, *, as_json: bool) -> str:
+    return f"actorjobs: {json.loads(line)['error']['message']}" if as_json else line
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--json",)])
 def test_accepted_run_is_reported_when_the_disk_is_full(shell: Shell, cli: Cli, options: tuple[str, ...]) -> None:
@@ -34,7 +41,7 @@ def test_accepted_run_is_reported_when_the_disk_is_full(shell: Shell, cli: Cli, 
     first_line, second_line = result.stderr.splitlines()
     [run] = cli.json("runs", "list")["runs"]
     assert first_line == f"actorjobs: Dispatched run {run['id']}."
-    assert second_line == "actorjobs: Cannot write to standard output: No space left on device"
+    assert read_error(second_line, as_json=bool(options)) == DISK_FULL
     assert result.returncode == 1
 
 
@@ -43,7 +50,7 @@ def test_accepted_run_is_reported_when_the_disk_is_full(shell: Shell, cli: Cli, 
 @pytest.mark.usefixtures("empty_store")
 def test_reports_unwritable_output(shell: Shell, command: str) -> None:
     result = run_redirected(shell, "/dev/full", *command.split())
-    assert result.stderr.endswith("actorjobs: Cannot write to standard output: No space left on device\n")
+    assert read_error(result.stderr.splitlines()[-1], as_json="--json" in command) == DISK_FULL
     assert result.returncode == 1
     piped = shell.start(*command.split())
     assert piped.stdout is not None
