@@ -1,7 +1,7 @@
 """Types that appear in public signatures, for use in annotations."""
 
 from actorjobs._jobs.context import JobLogger
-from actorjobs._jobs.declare.function import ArgsJob, JobDecorator, PayloadJob
+from actorjobs._jobs.declare.function import ArgsJob, ChunkDecorator, JobDecorator, PayloadJob
 from actorjobs._jobs.declare.injection import Injector, Supply
 from actorjobs._jobs.declare.schedule import DjangoTask
 from actorjobs._jobs.definition import Definition
@@ -36,6 +36,7 @@ __all__ = [
     "By",
     "Callbacks",
     "ChainLink",
+    "ChunkDecorator",
     "Definition",
     "DispatchMiddleware",
     "Dispatchable",

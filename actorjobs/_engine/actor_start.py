@@ -48,11 +48,7 @@ class ActorStarter:
         except TimeoutError as error:
             if not deadline.expired():
                 raise
-            name = type(actor).__name__
-            raise TimeoutError(
-                f"Expected {name}.on_start() to finish within {seconds:g} s, but it was still running. "
-                f"Increase {name}.start_timeout if it needs more time."
-            ) from error
+            raise start_timeout_error(type(actor), seconds) from error
         finally:
             if timer is not None:
                 timer.cancel()
@@ -65,6 +61,13 @@ class ActorStarter:
         while self._abandoned:
             await asyncio.sleep(THREAD_POLL_SECONDS)
             self._abandoned &= _abandoned_calls()
+
+
+def start_timeout_error(kind: type[Actor], seconds: float | None) -> TimeoutError:
+    return TimeoutError(
+        f"Expected {kind.__name__}.on_start() to finish within {seconds:g} s, but it was still running. "
+        f"Increase {kind.__name__}.start_timeout if it needs more time."
+    )
 
 
 def _abandoned_calls() -> set[asyncio.Future[Any]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
@@ -74,6 +74,8 @@ class Slot:
     name: str
     actor: Actor | None = None
     """The application's actor, if the queue has one."""
+    is_isolated: bool = False
+    """Whether `actor` is a proxy for an actor in a child process."""
     needs_restart: bool = False
     restarts_pool: bool = False
     loan: SlotLoan | None = None
@@ -88,6 +90,8 @@ class RunningAttempt:
 
     ctx: JobContext[Any]
     """The job context, which is set before the handler starts."""
+    members: Sequence[RunningAttempt] = ()
+    """The attempts that share this call of the handler, if it performs a chunk."""
 
     def __init__(self, *, claim: Claim, slot: Slot, span: AttemptSpan | None, claimed_at: float, clock: Clock) -> None:
         """Create an attempt.
@@ -102,7 +106,7 @@ class RunningAttempt:
         self.read_log: Callable[[AttemptResult], Awaitable[str | None]] | None = None
         """The source of `Settlement.log`, which the `ContextFactory` may set."""
         self._survives_lease = False
-        self._span = span
+        self.span = span
         self._clock = clock
         self._claimed_at = claimed_at
         self._started_at = clock.monotonic()
@@ -139,6 +143,11 @@ class RunningAttempt:
         return None if self._task is None else self._task.get_coro()
 
     @property
+    def other_secrets(self) -> frozenset[str]:
+        """The secrets of other runs that the handler has seen, for redaction."""
+        return frozenset()
+
+    @property
     def deadline(self) -> datetime | None:
         """The time at which the attempt times out, according to the store's clock."""
         return None if self._timeout is None else self.claim.claimed_at + timedelta(seconds=self._timeout)
@@ -165,8 +174,8 @@ class RunningAttempt:
         self._started_after = self._clock.monotonic() - self._claimed_at
         if self.slot.loan is not None:
             variables.run(slot_loan.set, self.slot.loan)
-        if self._span is not None:
-            self._span.enter(variables)
+        if self.span is not None:
+            self.span.enter(variables)
         task = start_task(work, name=self.claim.run_id, context=variables)
         self._task = task
         task.add_done_callback(self._on_task_done)
@@ -266,7 +275,7 @@ class RunningAttempt:
         """Return the settlement for a result, including the run's next state."""
         claim = self.claim
         trace_id = None
-        if self._span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):
+        if self.span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):
             trace_id = parse_trace_id(self.traceparent)
         return Settlement(
             claim=claim,

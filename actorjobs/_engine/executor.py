@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 import orjson
 
@@ -31,10 +31,19 @@ from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
 from actorjobs._model.run import Attempt, CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs._store import Store
-from actorjobs.errors import ActorJobsError, EncryptionKeyMissing, PayloadInvalid, RestartActor, UnknownJob
+from actorjobs.errors import (
+    ActorJobsError,
+    EncryptionKeyMissing,
+    IgnoredCancellation,
+    PayloadInvalid,
+    RestartActor,
+    UnknownJob,
+)
 from actorjobs.telemetry._tracing.tracer import AttemptSpan, Tracer
 
 logger = logging.getLogger("actorjobs.worker")
+
+AttemptT = TypeVar("AttemptT", bound=RunningAttempt)
 
 ATTEMPT_LOOKUP_TIMEOUT = 1.0
 """The timeout for reading the earlier attempts of a run."""
@@ -69,7 +78,7 @@ class Executor:
         self._runner: Runner = InProcessRunner(services)
         self._isolated_runner = isolated_runner or self._runner
         self._tracer = services.tracer if services.tracer.is_on else None
-        self._variables = contextvars.copy_context()
+        self.variables = contextvars.copy_context()
         self._is_draining = False
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
@@ -79,27 +88,38 @@ class Executor:
 
         The attempt stays in `running` until the pool has recorded the settlement.
         """
+        attempt = await self.begin(claim, slot, RunningAttempt)
+        try:
+            definition, runner = await self.prepare(attempt)
+            work = runner.run(attempt, definition)
+            self.register(attempt)
+            result = await attempt.call(work, self.variables.copy())
+            if isinstance(result, BaseException):
+                result = await self.classify(result, attempt, definition)
+        except Exception as error:
+            result = classify_internal_error(claim, error)
+        return await self.finish(attempt, result)
+
+    async def begin(self, claim: Claim, slot: Slot, kind: type[AttemptT]) -> AttemptT:
+        """Create an attempt and start its span."""
         clock = self._services.clock
         claimed_at = clock.monotonic()
         span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
-        attempt = RunningAttempt(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
-        try:
-            definition, runner = await self._prepare(attempt)
-            work = runner.run(attempt, definition)
-            self._register(attempt)
-            result = await attempt.call(work, self._variables.copy())
-            if isinstance(result, BaseException):
-                result = await self._classify(result, attempt, definition)
-        except Exception as error:
-            result = _classify_internal_error(claim, error)
+        return kind(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
+
+    async def finish(self, attempt: RunningAttempt, result: AttemptResult) -> Settlement:
+        """Redact the attempt's error, end its span, and return its settlement."""
         if result.error is not None:
-            result = replace(result, error=await self._redact(claim, result.error))
+            result = replace(result, error=await self._redact(attempt, result.error))
         settlement = await attempt.settlement(result)
-        if span is not None:
-            span.end(settlement)
+        if attempt.span is not None:
+            attempt.span.end(settlement)
         return settlement
 
-    async def _prepare(self, attempt: RunningAttempt) -> tuple[Definition, Runner]:
+    def select_runner(self, definition: Definition, slot: Slot) -> Runner:
+        return self._isolated_runner if definition.isolation is not None or slot.is_isolated else self._runner
+
+    async def prepare(self, attempt: RunningAttempt) -> tuple[Definition, Runner]:
         """Look up the job, select its runner, and build the attempt's context.
 
         Raises:
@@ -109,12 +129,13 @@ class Executor:
         claim = attempt.claim
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
         definition = self._services.registry.jobs[claim.job]
-        runner = self._runner if definition.isolation is None else self._isolated_runner
+        runner = self.select_runner(definition, attempt.slot)
         attempt.configure(definition, isolated=runner.is_isolated)
         attempt.ctx = await self._new_context(attempt, definition)
         return definition, runner
 
-    def _register(self, attempt: RunningAttempt) -> None:
+    def register(self, attempt: RunningAttempt) -> None:
+        """Add the attempt to `running`, where cancellation can reach it."""
         run_id = attempt.claim.run_id
         if run_id in self.running:
             # The run was rescued and claimed again, so the earlier attempt is stale.
@@ -124,14 +145,15 @@ class Executor:
             attempt.notify(Signal.DRAIN)
         self._services.events.started(attempt.claim)
 
-    async def _classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
+    async def classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
         """Turn the error that the handler raised into the result of the attempt."""
         claim = attempt.claim
         slot = attempt.slot
         retry = definition.retry
-        slot.restarts_pool = isinstance(sole_error(error), RestartActor)
-        # A canceled handler may leave a response pending on its actor's connection, so replace the actor.
-        slot.needs_restart |= slot.restarts_pool or (slot.actor is not None and attempt.ctx.cancel_reason is not None)
+        if slot.actor is not None and attempt.ctx.cancel_reason is not None:
+            # A canceled handler may leave a response pending on its actor's connection, or still be using the actor.
+            slot.needs_restart |= slot.actor.restart_on_cancel or isinstance(error, IgnoredCancellation)
+        is_restart = isinstance(sole_error(error), RestartActor)
         if claim.retry is not None:
             retry = retry.overridden_by(orjson.loads(claim.retry))
         internals = ContextInternals(attempt.ctx)
@@ -143,12 +165,13 @@ class Executor:
             random=self._services.random.random,
             failures=attempt.ctx.failures,
             elapsed=(attempt.now() - (internals.last_progress_at or claim.inserted_at)).total_seconds(),
-            may_restart_actor=slot.restarts_pool and not await has_restarted_actor(self._services.store, claim),
+            may_restart_actor=is_restart and await restart_actors(self._services.store, attempt),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
-    async def _redact(self, claim: Claim, error: ErrorInfo) -> ErrorInfo:
+    async def _redact(self, attempt: RunningAttempt, error: ErrorInfo) -> ErrorInfo:
         """Redact the payload's secrets, which the error may quote."""
+        claim = attempt.claim
 
         def redact() -> ErrorInfo:
             names: frozenset[str] = frozenset()
@@ -156,7 +179,7 @@ class Executor:
             with suppress(UnknownJob, PayloadInvalid):  # The attempt itself reports these errors.
                 names = self._services.registry.jobs[claim.job].hidden_fields
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
-            return Redactor(names, *contents).recorded_error(error)
+            return Redactor(names, *contents, secrets=attempt.other_secrets).recorded_error(error)
 
         return redact() if len(claim.payload) < LARGE_PAYLOAD_LENGTH else await asyncio.to_thread(redact)
 
@@ -195,7 +218,7 @@ class Executor:
                 attempt.abandon()
 
 
-def _classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
+def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
     if isinstance(error, EncryptionKeyMissing):  # During a deploy, other workers may have the key.
         logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
@@ -209,6 +232,13 @@ def _classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
 async def previous_attempt(store: Store, claim: Claim) -> Attempt | None:
     """Return the previous attempt, or `None` if there is none or it cannot be read."""
     return next(iter(await _load_earlier_attempts(store, claim)), None)
+
+
+async def restart_actors(store: Store, attempt: RunningAttempt) -> bool:
+    """Handle `RestartActor`, and return whether the attempt is exempt from counting as a failure."""
+    attempt.slot.restarts_pool = True
+    attempt.slot.needs_restart = True
+    return not await has_restarted_actor(store, attempt.claim)
 
 
 async def has_restarted_actor(store: Store, claim: Claim) -> bool:

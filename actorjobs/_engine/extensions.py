@@ -1,20 +1,20 @@
 """The extension points through which features attach to the engine.
 
-The four protocols are listed in the order in which a run reaches them. A fifth
+The protocols are listed in the order in which a run reaches them. Another
 extension point, `Subscriber` in `events.py`, observes changes after they are committed.
 `_runtime/session.py` and `_worker/factory.py` wire up the implementations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
-from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope
 
 
@@ -43,6 +43,14 @@ class ClaimStrategy(Protocol):
         ...
 
 
+class Performer(Protocol):
+    """A replacement for `Executor.perform` that also performs a claim's followers."""
+
+    async def __call__(self, claim: Claim, slot: Slot, /) -> Sequence[Settlement]:
+        """Return the settlement of the claim and of each follower."""
+        ...
+
+
 class ContextFactory(Protocol):
     """A factory for the `JobContext` through which a handler uses features."""
 
@@ -58,8 +66,12 @@ class Runner(Protocol):
     If so, the runner must call `attempt.child_started()` once the handler has started.
     """
 
-    def run(self, attempt: RunningAttempt, definition: Definition) -> Coroutine[Any, Any, CallResult]:
+    def run(
+        self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
+    ) -> Coroutine[Any, Any, CallResult]:
         """Return a coroutine that calls the handler and returns its result or error.
+
+        If the attempt has members, `payloads` holds their validated payloads.
 
         Raises:
             PayloadInvalid: The payload does not match this version of the job.

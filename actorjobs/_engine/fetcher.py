@@ -51,7 +51,7 @@ class Load:
         self.ready = 0
         """The number of actors that can perform runs."""
         self.busy = 0
-        """The number of runs that are running or waiting for an actor."""
+        """The number of runs that are running or waiting for an actor, without followers."""
         self.settling = 0
         """The number of finished attempts that are not settled yet."""
         self.settled = 0
@@ -164,6 +164,8 @@ class Fetcher:
         self._claim_due = claim_due
         self._candidates = candidates
         self._owner = owner
+        self.is_deferred = False
+        """Whether the last claim left due runs that it will take within a few seconds."""
         self._background = Background(name=f"fetcher for {queue}", work=self._fetch)
         self._log = ErrorLog(
             logger,
@@ -192,6 +194,7 @@ class Fetcher:
     async def _fetch(self) -> None:
         notifier = self._services.notifier
         while True:
+            self.is_deferred = False
             slots = await self._background.idle(self._load.free_slots)
             owner = self._owner()
             result = None if owner is None else await self._claim(owner, slots)
@@ -199,6 +202,7 @@ class Fetcher:
                 delay = NO_LEASE_RETRY_DELAY if owner is None else CLAIM_RETRY_DELAY
                 await self._background.idle(partial(notifier.wait, self._queue, delay, is_drained=False))
                 continue
+            self.is_deferred = result.is_deferred
             self._start_runs(result.claims)
             if len(result.claims) < slots:
                 is_drained = result.next_due is None or result.next_due > 0

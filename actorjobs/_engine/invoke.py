@@ -24,7 +24,7 @@ from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.context import ContextInternals, JobContext, split_results
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
@@ -46,11 +46,13 @@ class InProcessRunner:
         # would permanently use up part of that limit.
         self._threads = CapacityLimiter(math.inf)
 
-    def run(self, attempt: RunningAttempt, definition: Definition) -> Coroutine[Any, Any, CallResult]:
+    def run(
+        self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
+    ) -> Coroutine[Any, Any, CallResult]:
         claim = attempt.claim
         return handle(
             definition,
-            definition.decode_payload(claim.payload, claim.constructor_args, version=claim.version),
+            payloads or definition.decode_payload(claim.payload, claim.constructor_args, version=claim.version),
             claim.constructor_args,
             attempt.ctx,
             dispatcher=self._dispatcher,
@@ -85,17 +87,21 @@ async def handle(
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
-        return build_result(definition, await (call_with_hooks(call) if around_calls else call()))
+        return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
     except BaseException as error:
         return error
 
 
-def build_result(definition: Definition, value: Any) -> CallResult:
+def build_result(definition: Definition, value: Any, members: int = 0) -> CallResult:
     """Return the result of a handler that returned `value`.
 
     A value that cannot be stored does not fail the run, because a retry would repeat
-    the work.
+    the work. If the call has `members`, `value` holds a result or an error for each.
     """
+    if members:
+        values = split_results(value, members)
+        results = [item if isinstance(item, BaseException) else build_result(definition, item) for item in values]
+        return AttemptResult(outcome=Outcome.SUCCEEDED, members=results)
     try:
         return AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
     except ResultInvalid as error:
@@ -132,8 +138,10 @@ def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
     for innermost in sys._current_frames().values():  # pyright: ignore[reportPrivateUsage]
         frames = [frame for frame, _ in traceback.walk_stack(innermost)]
         for depth, frame in enumerate(frames):
-            if frame.f_code is _capture_result.__code__ and frame.f_locals["work"].args[-1] is ctx:
-                return frames[:depth][::-1]
+            if frame.f_code is _capture_result.__code__:
+                called = frame.f_locals["work"].args[-1]
+                if ctx in (called, *called.chunk):
+                    return frames[:depth][::-1]
     return []
 
 

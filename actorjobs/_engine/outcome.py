@@ -6,13 +6,14 @@ Classification is pure, except for the jitter in a retry delay.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import TypeAlias
 
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry, sole_error
-from actorjobs._model.run import CancelReason, Outcome
+from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import (
     AttemptCanceled,
@@ -84,6 +85,21 @@ def classify(error: BaseException, reason: CancelReason | None, budget: RetryBud
         return _classify(_unwrap_flow_control(error), reason, budget)
     finally:
         clear_frames(error)
+
+
+async def classify_each(
+    results: Sequence[CallResult], classify_one: Callable[[int, BaseException], Awaitable[AttemptResult]]
+) -> list[AttemptResult]:
+    """Classify the errors of runs that shared a call, with `classify_one(index, error)`."""
+    # Classifying drops the traceback, so an error that occurs again reuses its first record.
+    records: dict[int, ErrorInfo | None] = {}
+    classified: list[AttemptResult] = []
+    for index, result in enumerate(results):
+        if isinstance(result, BaseException):
+            failure = await classify_one(index, result)
+            result = replace(failure, error=records.setdefault(id(result), failure.error))
+        classified.append(result)
+    return classified
 
 
 def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:

@@ -19,7 +19,7 @@ from actorjobs._codec import clip
 from actorjobs._engine.actor_start import ActorStarter
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
-from actorjobs._engine.extensions import ClaimStrategy
+from actorjobs._engine.extensions import ClaimStrategy, Performer
 from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
@@ -97,25 +97,32 @@ class PoolActor:
         self,
         *,
         name: str,
+        index: int,
         claims: asyncio.Queue[Claim],
         perform: Perform,
         release: Callable[[Claim], None],
         load: Load,
         make: ActorFactory | None,
+        isolated: bool,
+        predecessors: Sequence[PoolActor],
         start_error: ErrorLog,
         clock: Clock,
     ) -> None:
         """Create a pool actor.
 
         `release` is called with any claim that this actor cannot perform. `start_error`
-        is shared by all actors in a pool.
+        is shared by all actors in a pool. The application's actor starts only after the
+        `predecessors`, which have the same index, have stopped.
         """
         self.name = name
+        self.index = index
         self._claims = claims
         self._perform = perform
         self._release = release
         self._load = load
         self._make = make
+        self._is_isolated = isolated
+        self._predecessors = list(predecessors)
         self._start_error = start_error
         self._clock = clock
         self._background = Background(name=name, work=self._work)
@@ -151,7 +158,7 @@ class PoolActor:
         while True:
             # `retire` may interrupt a start, because a connection can be slow to open.
             actor = None if self._make is None else await self._background.idle(partial(self._start_actor, self._make))
-            slot = Slot(self.name, actor)
+            slot = Slot(self.name, actor, self._is_isolated)
             self._load.ready += 1
             self._load.changed.set()
             try:
@@ -185,6 +192,9 @@ class PoolActor:
     async def _start_actor(self, make: ActorFactory) -> Actor:
         """Create and start the application's actor, retrying until it starts."""
         self.is_starting = True
+        while self._predecessors:
+            await self._predecessors[-1].wait_stopped()
+            self._predecessors.pop()
         while True:
             try:
                 actor = await guard_cancellation(self._starter.start(make()))
@@ -224,13 +234,15 @@ class Pool:
         options: Queue,
         jobs: Mapping[str, int],
         executor: Executor,
+        performers: Mapping[str, Performer],
+        new_actor: ActorFactory | None,
         app: Any,
         strategy: ClaimStrategy,
         claim_due: ClaimDue,
         candidates: PoisonCandidates,
         owner: Callable[[], str | None],
     ) -> None:
-        """Create the pool for the queue called `name`."""
+        """Create the pool for the queue called `name`. `performers` is keyed by job name."""
         self.queue = name
         self._app = app
         self._strategy = strategy
@@ -239,7 +251,9 @@ class Pool:
         self._executor = executor
         self._clock = services.clock
         self._notifier = services.notifier
-        self._actor = options.actor
+        self._performers = performers
+        self._make_actor = new_actor
+        self._is_isolated = options.isolation is not None
         self._candidates = candidates
         self.fetcher = Fetcher(
             services,
@@ -260,23 +274,29 @@ class Pool:
             logger, failed=f"Queue {name}: an actor failed to start", recovered=f"Queue {name}: an actor has started"
         )
         self._numbers = itertools.count(1)
-        self._actors = [self._new_actor() for _ in range(options.concurrency)]
         self._retired: list[PoolActor] = []
+        self._actors = [self._new_actor(index) for index in range(options.concurrency)]
 
-    def _new_actor(self) -> PoolActor:
+    def _new_actor(self, index: int) -> PoolActor:
+        # The actor for a lent slot must not wait, because its predecessor may be the lender.
+        is_regular = index < self.load.concurrency
         return PoolActor(
             name=f"{self.queue}/{next(self._numbers)}",
+            index=index,
             claims=self._claims,
             perform=self._perform,
             release=self._requeue,
             load=self.load,
-            make=None if self._actor is None else partial(self._create_app_actor, self._actor),
+            make=None if self._make_actor is None else partial(self._create_app_actor, self._make_actor, index),
+            isolated=self._is_isolated,
+            predecessors=[actor for actor in self._retired if actor.index == index and is_regular],
             start_error=self._start_error,
             clock=self._clock,
         )
 
-    def _create_app_actor(self, actor_class: type[Actor]) -> Actor:
-        actor = actor_class()
+    def _create_app_actor(self, make: ActorFactory, index: int) -> Actor:
+        actor = make()
+        actor.index = index
         actor.app = self._app
         return actor
 
@@ -291,7 +311,7 @@ class Pool:
     def is_starting(self) -> bool:
         """Whether the application's actors are still starting for the first time."""
         has_tried = self.load.ready > 0 or self._start_error.last_error is not None
-        return self._actor is not None and self.fetcher.is_running and not has_tried
+        return self._make_actor is not None and self.fetcher.is_running and not has_tried
 
     @property
     def is_failing(self) -> bool:
@@ -360,11 +380,13 @@ class Pool:
         started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
-            settlement = await self._executor.perform(claim, slot)
+            performer = self._performers.get(claim.job)
+            settlements = await performer(claim, slot) if performer else (await self._executor.perform(claim, slot),)
         except BaseException:
             self.load.busy -= 1
-            self.load.settling += 1
-            self._settled(claim)
+            for run in (claim, *claim.followers):
+                self.load.settling += 1
+                self._settled(run)
             raise
         finally:
             if slot.loan.waiters:
@@ -373,7 +395,7 @@ class Pool:
         self.load.average_seconds += 0.1 * (self._clock.monotonic() - started_at - self.load.average_seconds)
         if slot.restarts_pool and self.fetcher.is_running:
             self._replace_other_actors(slot.name)
-        self._settle(settlement)
+        self._settle(settlements)
 
     def _replace_other_actors(self, name: str) -> None:
         """Replace every actor in the pool except the named actor.
@@ -385,17 +407,19 @@ class Pool:
         if any(actor.name == name for actor in self._actors):
             # Replacing an actor that is still starting would make two starts overlap.
             others = [actor for actor in self._actors if actor.name != name and not actor.is_starting]
-            self._actors = [actor for actor in self._actors if actor.name == name or actor.is_starting]
             self._retire(others)
-            self._scale(self.load.concurrency)
+            for actor in others:
+                self._actors[actor.index] = self._new_actor(actor.index)
+                self._actors[actor.index].start()
 
-    def _settle(self, settlement: Settlement) -> None:
-        """Submit a settlement without making the actor wait for the commit."""
+    def _settle(self, settlements: Sequence[Settlement]) -> None:
+        """Submit a call's settlements without making the actor wait for the commit."""
         self.load.busy -= 1
-        self.load.settling += 1
-        self.load.failed += settlement.error is not None
         self.load.changed.set()
-        self._executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
+        for settlement in settlements:
+            self.load.settling += 1
+            self.load.failed += settlement.error is not None
+            self._executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
 
     def _settled(self, claim: Claim, settled: asyncio.Future[RunState | None] | None = None) -> None:
         """Clean up after a settlement was recorded or has failed for good."""
@@ -430,7 +454,8 @@ class Pool:
     def release_unstarted(self) -> None:
         """Release the runs that no actor has taken yet."""
         while not self._claims.empty():
-            self._settle(release_claim(self._claims.get_nowait()))
+            claim = self._claims.get_nowait()
+            self._settle([release_claim(run) for run in (claim, *claim.followers)])
 
     def apply_settings(self, settings: QueueInfo | None) -> None:
         """Apply the operator's settings for the queue, falling back to the defaults."""
@@ -453,7 +478,7 @@ class Pool:
         self.load.concurrency = concurrency
         target = concurrency + self.load.lent
         while len(self._actors) < target:
-            self._actors.append(self._new_actor())
+            self._actors.append(self._new_actor(len(self._actors)))
             self._actors[-1].start()
         surplus = self._actors[target:]
         self._actors = self._actors[:target]

@@ -6,6 +6,7 @@ In the worker:
     parent.runner: The engine's runner for isolated jobs.
     parent.pool: Starts, reuses, and stops child processes.
     parent.process: The handle for one child process.
+    parent.actor: The proxy for an actor that lives in a child.
     parent.fork_server: Starts the fork server and requests children from it.
     bootstrap: Builds the setup message for a new child.
     request_handler: Handles a child's requests, such as checkpoints and dispatches.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,7 +11,7 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import Definition, get_definition
+from actorjobs._jobs import Actor, Definition, get_definition
 from actorjobs._support.framework_hooks import first_imports
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.setup import current_service_name
@@ -55,22 +55,28 @@ class ChildSetup:
 
 
 def build_child_setup(
-    definitions: Iterable[Definition], context: Callable[..., Any] | None, names: tuple[str, ...]
+    definitions: Iterable[Definition],
+    context: Callable[..., Any] | None,
+    names: tuple[str, ...],
+    actors: Sequence[type[Actor]] = (),
 ) -> ChildSetup | None:
-    """Return the setup for child processes, or `None` if no job can run in one."""
+    """Return the setup for child processes, or `None` if no job or actor can run in one."""
     isolated = [
         definition
         for definition in definitions
         if definition.isolation is not None and find_isolation_error(definition, context) is None
     ]
-    if not isolated:
+    if not isolated and not actors:
         return None
+    context_path = None if context is None else _get_context_path(context)
+    needs_main = any(path.startswith("__main__:") for path in [context_path or "", *map(get_actor_path, actors)])
+    needs_main = needs_main or any(_needs_main(definition, context) for definition in isolated)
     return ChildSetup(
         jobs=names,
         handlers=tuple(_get_job_path(definition) for definition in isolated),
         forked_handlers=tuple(_get_job_path(definition) for definition in isolated if may_fork(definition)),
-        context=None if context is None else _get_context_path(context),
-        main=locate_main_script() if any(_needs_main(definition, context) for definition in isolated) else None,
+        context=context_path,
+        main=locate_main_script() if needs_main else None,
     )
 
 
@@ -126,6 +132,15 @@ def _get_job_path(definition: Definition) -> str:
         f"A child process must import the job as {path}, but it was not found there. Define the job at module "
         "level, under its function's name."
     )
+
+
+def get_actor_path(kind: type[Actor]) -> str:
+    path = get_import_name(kind)
+    if path is None:
+        raise InvalidOption(
+            f"A child process cannot import the actor {kind.__qualname__}. Define the class at module level."
+        )
+    return path
 
 
 def _get_context_path(factory: Callable[..., Any]) -> str:

@@ -118,7 +118,7 @@ class PipeJournal:
         return _Watch(lambda: self._requests.send("journal", action="unwatch", id=watch_id))
 
     def replace_actor(self) -> None:
-        """Do nothing, because a handler in a child process has no actor."""
+        self._requests.send("journal", action="replace_actor")
 
     def interrupt(self, reason: CancelReason) -> None:
         self.journal.ctx.cancel_reason = reason
@@ -183,6 +183,8 @@ class JournalServer:
                 expiry = Expiry(_decode(Entry, request["entry"]), decode_result_message(request["result"]))
                 self._watches[request["id"]] = backend.watch(request["seconds"], lambda: _postpone(expiry, request))
                 return None
+            case "replace_actor":
+                return backend.replace_actor()
             case "unwatch":
                 return self._watches.pop(request["id"]).cancel()
             case _:

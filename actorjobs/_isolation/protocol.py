@@ -14,7 +14,7 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
-from actorjobs._jobs import Batch, Definition, DurableContext, JobContext
+from actorjobs._jobs import Actor, Batch, Definition, DurableContext, JobContext
 from actorjobs._jobs.context import AttemptBackend, ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.logs import LogSink
@@ -79,6 +79,7 @@ def build_context(
     definition: Definition,
     *,
     app: Any,
+    actor: Actor | None,
     backend: AttemptBackend,
     dispatcher: BatchDispatcher,
     log_sink: LogSink | None,
@@ -89,6 +90,7 @@ def build_context(
         **message["context"],
         deadline=None if deadline is None else datetime.fromisoformat(deadline),
         app=app,
+        _actor=actor,
         _backend=backend,
         _log_sink=log_sink,
         _meta=message["meta"],
@@ -124,6 +126,7 @@ def encode_result_message(result: AttemptResult) -> Message:
         "counts": result.counts,
         "is_exhausted": result.is_exhausted,
         "suspension": None if result.suspension is None else asdict(result.suspension),
+        "members": [encode_result_message(member) for member in result.members if isinstance(member, AttemptResult)],
     }
 
 
@@ -152,6 +155,7 @@ def decode_result_message(message: Message) -> AttemptResult:
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
             suspension=None if message["suspension"] is None else _decode_suspension(message["suspension"]),
+            members=tuple(map(decode_result_message, message["members"])),
         )
     except (KeyError, TypeError, ValueError):
         raise ProtocolError("Received an invalid message.") from None

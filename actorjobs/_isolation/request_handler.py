@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from functools import cache
 from typing import Any
 
 from pydantic import TypeAdapter
 
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import DurableContext, JobContext
+from actorjobs._jobs import DurableContext
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import get_journal
@@ -30,17 +31,25 @@ class RequestHandler:
 
     def __init__(
         self,
-        ctx: JobContext[Any],
+        attempt: RunningAttempt,
         dispatcher: BatchDispatcher,
-        on_start: Callable[[], None],
+        restart_actors: Callable[[RunningAttempt], Awaitable[bool]],
         tracer: Tracer | None = None,
     ) -> None:
         self.variables = copy_context()
-        self.on_start = on_start
-        self._ctx = ctx
+        self.on_start = attempt.child_started
+        self.members = [RequestHandler(member, dispatcher, restart_actors, tracer) for member in attempt.members]
+        self._attempt = attempt
+        self._restart_actors = restart_actors
+        self._ctx = ctx = attempt.ctx
         self._dispatcher = dispatcher
         self._tracer = tracer
         self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
+
+    def route(self, message: Message) -> RequestHandler:
+        """Return the handler of the chunk member that a message is for, or this handler."""
+        member: int | None = message.get("member")
+        return self if member is None else self.members[member]
 
     def keep_line(self, fields: Sequence[Any]) -> None:
         """Add a line from the child to the attempt's log."""
@@ -62,6 +71,8 @@ class RequestHandler:
                 return await self._ctx.checkpoint(**request["state"])
             case "journal" if self._journal is not None:
                 return await self._journal.handle(request)
+            case "restart_actors":
+                return await self._restart_actors(self._attempt)
             case "accept":
                 if self._tracer is not None and request["trace"] is not None:
                     self._tracer.attach_context(request["trace"])

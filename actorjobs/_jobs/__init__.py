@@ -15,6 +15,7 @@ from actorjobs._jobs.dispatch.chain import Chain, chain
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, build_request
 from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.middleware import CallNext, DispatchNext
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import Breaker, Concurrency, Limit, Rate, Rule, check_setting
@@ -42,6 +43,7 @@ __all__ = [
     "Breaker",
     "CallNext",
     "Chain",
+    "Chunk",
     "Concurrency",
     "Definition",
     "DispatchNext",

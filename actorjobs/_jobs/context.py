@@ -43,7 +43,7 @@ from actorjobs._model.run import (
     with_inherited_trace,
 )
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, describe
+from actorjobs.errors import AttemptCanceled, ContextMissing, Fail, InvalidOption, describe
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -154,6 +154,9 @@ class JobContext(DispatchMixin, Generic[C]):
             is the batch that triggered the callback.
         cancel_reason: The reason for canceling the handler. It is `None` until just
             before the cancellation.
+        chunk: The context of each payload, in order, if the job has a `Chunk`. This
+            context then describes the call, and has the ID and the counters of its
+            first run. For other jobs, `chunk` is empty.
 
     Example:
         ```python
@@ -179,6 +182,7 @@ class JobContext(DispatchMixin, Generic[C]):
     _idempotency_key: str
     batch: Batch | None = None
     cancel_reason: CancelReason | None = None
+    chunk: Sequence[JobContext[C]] = ()
     _backend: AttemptBackend
     _meta: str | None = None
     """The run's metadata, as JSON text."""
@@ -258,7 +262,8 @@ class JobContext(DispatchMixin, Generic[C]):
             return self._actor
         raise ContextMissing(
             f"Queue {self.queue!r} has no actor of class {kind.__name__}. Configure the runtime with "
-            f"queues={{{self.queue!r}: Queue(actor={kind.__name__})}}."
+            f"queues={{{self.queue!r}: Queue(actor={kind.__name__})}}. "
+            "To use the actor in a child process, set isolation= on the queue instead of the job."
         )
 
     async def progress(self, fraction: float, message: str | None = None) -> None:
@@ -300,7 +305,8 @@ class JobContext(DispatchMixin, Generic[C]):
 
         Args:
             tx: A session or connection to the store's database.
-            result: The run's result. It must match the job's result type.
+            result: The run's result. It must match the job's result type. For a chunk,
+                all of whose runs succeed, pass `None` or a list with one result per run.
 
         Raises:
             LeaseLost: Another worker has taken over the run. Do not commit.
@@ -458,8 +464,16 @@ class ContextInternals:
         """Return the key of the handler's next batch with this name and these callbacks.
 
         The key starts with the run ID, and is the same in every attempt.
+
+        Raises:
+            InvalidOption: The handler performs a chunk.
         """
         context = self.context
+        if context.chunk:
+            raise InvalidOption(
+                "A handler with chunk= cannot create batches, because a retry may have other runs in its chunk. "
+                "Dispatch a job that creates the batch."
+            )
         scope = effect_scope.get()
         if scope is not None:
             return scope.effect_key("Creating a batch", identity, spans_checkpoints=True)[0].removeprefix(GENERATED_KEY)
@@ -518,6 +532,19 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
         """
         kwargs["extra"] = {**(kwargs.get("extra") or {}), **(self.extra or {})}
         return msg, kwargs
+
+
+def split_results(value: object, count: int) -> Sequence[Any]:
+    """Return the result of each run in a chunk, or raise `Fail` if they cannot be matched."""
+    if value is None:
+        return [None] * count
+    received = f"a value of type {type(value).__name__}"
+    if isinstance(value, list | tuple):
+        results = cast("Sequence[Any]", value)
+        if len(results) == count:
+            return results
+        received = f"a list of {len(results)}"
+    raise Fail(f"Expected None or a list with one result per payload ({count} in this chunk), got {received}.")
 
 
 def _check_fraction(value: object) -> float:

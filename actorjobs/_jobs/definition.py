@@ -14,9 +14,10 @@ from typing_extensions import TypeVar
 from actorjobs._codec import TypeCodec, decode, encode
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.limits import Limit
+from actorjobs._jobs.options.limits import Limit, field_names
 from actorjobs._jobs.options.spec import (
     JOB_CHECKS,
     EnvelopeOptions,
@@ -27,7 +28,7 @@ from actorjobs._jobs.options.spec import (
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs._model.run import RAW_VERSION
-from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
 DEFAULT_RETRY: Final = Retry()
 
@@ -52,6 +53,7 @@ class Definition(JobSignature):
         messages: The codecs of the declared messages, by name.
         deadline: The time limit for a whole durable run in seconds, or `None`.
         isolation: The child process settings, or `None` to run in the worker process.
+        chunk: The settings for performing many runs per call, or `None`.
         on_lease_loss: Whether the handler is canceled or continues after a lost lease.
         limits: The job's concurrency limits, rate limits, and circuit breakers.
         is_async: Whether the handler is a coroutine function.
@@ -71,6 +73,7 @@ class Definition(JobSignature):
     messages: Mapping[str, TypeCodec] = field(default_factory=dict[str, TypeCodec], repr=False)
     deadline: float | None = None
     isolation: Process | None = None
+    chunk: Chunk | None = None
     on_lease_loss: OnLeaseLoss = "cancel"
     limits: tuple[Limit, ...] = ()
     is_async: bool
@@ -296,7 +299,7 @@ def define(
         raise InvalidOption(
             "isolation= requires a handler at the top level of a module, because the child process imports it."
         )
-    return kind(
+    definition = kind(
         name=name,
         payload=payload,
         result=result_codec(result),
@@ -308,6 +311,26 @@ def define(
         **checked,
         **extra_fields,
     )
+    if definition.chunk is not None:
+        _check_chunk(definition, definition.chunk)
+    return definition
+
+
+def _check_chunk(definition: Definition, chunk: object) -> None:
+    if not isinstance(chunk, Chunk):
+        raise InvalidOption(f"Expected chunk to be a Chunk, as in chunk=Chunk(64, wait=0.02), got {describe(chunk)}.")
+    if definition.is_durable:
+        raise InvalidOption(
+            "chunk= cannot be combined with durable steps, because a retry may have other runs in its chunk. "
+            "Annotate the context as ctx: aj.JobContext."
+        )
+    if definition.constructor is not None:
+        raise InvalidOption(
+            "chunk= cannot be combined with constructor arguments, because one instance performs many runs. "
+            "Move the arguments to the payload."
+        )
+    if definition.payload.fields is not None:
+        _check_fields("chunk", field_names(chunk.by), {*definition.payload.fields, "tenant"})
 
 
 def _check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:

@@ -26,6 +26,7 @@ import orjson
 
 from actorjobs._codec import encode
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH, By, Limit, Rule, field_names, limit_to_rule
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.run import Envelope
@@ -43,6 +44,11 @@ RESUMED: Final = "\x01"
 
 Resuming after a sleep does not count as a start, so rate limits do not apply. The
 suffix replaces the limit keys that have only a rate limit.
+"""
+CHUNK: Final = "*"
+"""The prefix of the part that is the same for all runs that may share a call.
+
+The part is not a limit key. It consists of digests, so it exposes no payload field.
 """
 UNKNOWN: Final = "?"
 """The fallback value when a `by=` function fails in a worker.
@@ -64,7 +70,13 @@ class _KeySpec:
 @lru_cache(65536)
 def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
     """Return the limit keys in a partition key."""
-    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key != RESUMED)
+    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if not key.startswith((RESUMED, CHUNK)))
+
+
+def _parse_chunk_name(partition_key: str) -> str:
+    """Return the name of a partition key's `CHUNK` part, or `""` if it has none."""
+    _, has_chunk, rest = partition_key.partition(SEPARATOR + CHUNK)
+    return has_chunk and CHUNK + limit_name(rest)
 
 
 @lru_cache(65536)
@@ -118,8 +130,10 @@ class Partitions:
         self._job_keys = {
             name: self._declare(job.limits, f"job={job.name}", f"job {job.name!r}", job.hidden_fields)
             for name, job in jobs.items()
-            if job.limits
+            if job.limits or job.chunk
         }
+        self._chunk_names = {name: _name_chunk(job.name, job.chunk) for name, job in jobs.items() if job.chunk}
+        self._chunks = {chunk_name: jobs[name].chunk for name, chunk_name in self._chunk_names.items()}
         self._queue_keys = {
             name: self._declare(queue.limits, f"queue={name}", f"queue {name!r}")
             for name, queue in queues.items()
@@ -223,6 +237,8 @@ class Partitions:
         parts = {
             name: [key.name if key.by is None else f"{key.name}=" for key in keys] for name, keys in declared.items()
         }
+        for job, chunk_name in self._chunk_names.items():
+            parts[f"job {job}"].append(chunk_name)
         for queue in filter(self.is_fair, self._queues):
             parts.setdefault(f"queue {queue}", []).append("=")
         return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
@@ -234,10 +250,16 @@ class Partitions:
     def is_limited(self, job: str) -> bool:
         return job in self._job_keys
 
+    def get_chunk(self, partition_key: str) -> Chunk | None:
+        """Return the settings by which a partition's runs share calls, if they do."""
+        return self._chunks.get(_parse_chunk_name(partition_key)) if self._chunks else None
+
     def reads_payload(self, job: str, queue: str) -> bool:
         """Return `True` if the partition key depends on the run's payload."""
         fair_by = self._queues[queue].fair_by if queue in self._queues else None
-        return any(by not in (None, "tenant") for by in (fair_by, *(key.by for key in self._declared_keys(job, queue))))
+        chunk = self._jobs[job].chunk if job in self._chunk_names else None
+        selectors = (fair_by, chunk and chunk.by, *(key.by for key in self._declared_keys(job, queue)))
+        return any(by not in (None, "tenant") for by in selectors)
 
     def weight(self, queue: str, fairness_key: str) -> float:
         config = self._queues.get(queue)
@@ -277,6 +299,8 @@ class Partitions:
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
         fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
+        if run.job in self._chunk_names:
+            keys.append(self._format_chunk_key(run, strict))
         if resumed:
             keys = [*(key for key in keys if not self._is_rate_only(key)), RESUMED]
         partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
@@ -308,7 +332,9 @@ class Partitions:
         if partition_key.endswith(RESUMED):
             keys = [key for key in keys if not self._is_rate_only(key)]
         has_fairness_key = partition_key.partition(SEPARATOR)[0][1:2] == "="
-        if has_fairness_key != self.is_fair(queue):
+        if has_fairness_key != self.is_fair(queue) or _parse_chunk_name(partition_key) != self._chunk_names.get(
+            job, ""
+        ):
             return False
         return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
@@ -328,6 +354,18 @@ class Partitions:
             return key.name
         text = _format_value(self._resolve_value(key.by, run, strict))
         return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"
+
+    def _format_chunk_key(self, run: Envelope, strict: bool) -> str:
+        name = self._chunk_names[run.job]
+        chunk = self._chunks[name]
+        if chunk is None or chunk.by is None:
+            return f"{name}="
+        # Unlike a limit, a chunk treats `None` as a value, so resolve each field separately.
+        selectors: Iterable[By] = field_names(chunk.by) or [chunk.by]
+        values = [self._resolve_value(by, run, strict) for by in selectors]
+        if callable(chunk.by) and values == [UNKNOWN]:
+            values = [run.id]
+        return f"{name}={digest_value(orjson.dumps([run.tenant, values], option=orjson.OPT_SORT_KEYS).decode())}"
 
     def _resolve_value(self, by: By, run: Envelope, strict: bool) -> object:
         if by == "tenant":
@@ -354,6 +392,11 @@ class Partitions:
             if isinstance(error, ActorJobsError):
                 raise
             raise InvalidOption(f"Could not compute a limit key for {run.job}: {name}() {reason}.") from None
+
+
+def _name_chunk(job: str, chunk: Chunk) -> str:
+    """Return a name that changes with `by=`, so that a deploy regroups the waiting runs."""
+    return CHUNK + digest_value(f"{job} {getattr(chunk.by, '__name__', 'by') if callable(chunk.by) else chunk.by!r}")
 
 
 def _strip_value(key: str) -> str:

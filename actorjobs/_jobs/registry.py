@@ -12,6 +12,7 @@ from typing import Any
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import field_names
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_queue_name
@@ -47,7 +48,7 @@ class Registry:
         Raises:
             DuplicateJob: Two different jobs have the same name or alias.
             RegistrationClosed: The pools have already started.
-            InvalidOption: An item is not a job or a module, or limits conflict.
+            InvalidOption: An item is not a job or a module, or settings conflict.
         """
         if self._is_closed:
             raise RegistrationClosed("Jobs must be registered before the pools start. Pass them to Runtime(jobs=...).")
@@ -57,6 +58,8 @@ class Registry:
         self.partitions = Partitions(self.jobs, self.queues)
 
     def _add(self, definition: Definition) -> None:
+        if definition.queue in self._declared:
+            definition = _apply_isolation(definition, self._declared[definition.queue])
         for name in (definition.name, *definition.aliases):
             existing = self.jobs.get(name)
             if existing is not None and existing.script != definition.script:
@@ -160,6 +163,28 @@ class Registry:
                 f"Unknown queue {queue!r}.{did_you_mean(queue, self.queues)} "
                 "Declare queues with Runtime(queues={...})."
             )
+
+
+def _apply_isolation(job: Definition, queue: Queue) -> Definition:
+    """Give a job the isolation of its queue, or raise `InvalidOption` if they conflict."""
+    if job.isolation is not None and queue.actor is not None and queue.process is None:
+        raise InvalidOption(
+            f"Job {job.name!r} runs in a child process, but the actors of queue {job.queue!r} live in the worker. "
+            f"Use Queue(actor={queue.actor.__name__}, isolation='process'), or move the job to another queue."
+        )
+    if queue.process is None:
+        return job
+    if job.isolation not in (None, Process(), queue.process):
+        raise InvalidOption(
+            f"Job {job.name!r} and its queue {job.queue!r} have different isolation= settings, but share a process. "
+            "Set isolation= only on the queue."
+        )
+    if "<locals>" in (job.script or ""):
+        raise InvalidOption(
+            f"Job {job.name!r} must be at the top level of a module, because queue {job.queue!r} has isolation= "
+            "and its child processes import the job."
+        )
+    return replace(job, isolation=queue.process)
 
 
 def _to_queue(name: str, value: int | Queue) -> Queue:

@@ -69,6 +69,8 @@ class Claim(AttemptCounters):
     claimed_at: datetime
     partition_key: str = ""
     replay_of: str | None = None
+    followers: tuple[Claim, ...] = ()
+    """The other runs to perform in the same call of the handler."""
 
     @property
     def fence(self) -> Fence:
@@ -111,11 +113,13 @@ class ClaimResult:
             waiting. It is 0 after a successful claim, so that the caller starts those
             runs and claims again.
         has_poison_candidates: Whether a due run was skipped because it was lost twice.
+        is_deferred: Whether due runs were left to be claimed within a few seconds.
     """
 
     claims: Sequence[Claim]
     next_due: float | None = None
     has_poison_candidates: bool = False
+    is_deferred: bool = False
 
 
 @frozen

@@ -7,6 +7,8 @@ transition. `docs/reference/run-states.md` is generated from this module.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from actorjobs._model.run import ErrorInfo, Outcome, RunState, Transition, describe_state
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
@@ -118,6 +120,9 @@ class AttemptResult:
         is_exhausted: Whether a permanent failure came from a step with no tries left.
         value: The handler's return value as JSON text.
         suspension: The state of a durable handler that will be resumed.
+        is_suspect: Whether the run may have caused the failure of a shared call. This
+            counts as one lost attempt, which makes the run's next attempt go alone.
+        members: The result or the unclassified error of each run that shared the call.
     """
 
     outcome: Outcome
@@ -128,6 +133,8 @@ class AttemptResult:
     error: ErrorInfo | None = None
     value: str | None = None
     suspension: Suspension | None = None
+    is_suspect: bool = False
+    members: Sequence[AttemptResult | BaseException] = ()
 
 
 @frozen
@@ -173,7 +180,7 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
         state=TABLE[S.RUNNING, transition],
         delay=result.delay if transition is T.SNOOZE else 0.0,
         failures=counters.failures,
-        lost_attempts=0,
+        lost_attempts=1 if result.is_suspect else 0,
         reason=RESULT_REJECTED if transition is T.SUCCEED and result.error is not None else None,
     )
 

@@ -22,6 +22,7 @@ from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
+from actorjobs._jobs.chunks import ChunkContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
@@ -67,7 +68,7 @@ async def perform_inline(
     app: Any,
     middleware: Sequence[Middleware] = (),
 ) -> Any:
-    """Call the handler once, ignoring `isolation=`.
+    """Call the handler once, ignoring `isolation=`. A chunk has only this run.
 
     Exceptions from the handler propagate.
 
@@ -93,6 +94,9 @@ async def perform_inline(
             constructor_args=constructor_args,
         )
         attach_journal(ctx, MemoryJournal(partial(_find_outcome, dispatcher)), options)
+    if definition.chunk is not None:
+        bound = [bound]
+        ctx = ChunkContext([ctx])
     threads = CapacityLimiter(math.inf)
     work = handle(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
@@ -105,6 +109,8 @@ async def perform_inline(
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
             raise IgnoredCancellation("The handler was canceled after its timeout but kept running.")
     outcome = await task
+    if isinstance(outcome, AttemptResult) and outcome.members:
+        [outcome] = outcome.members
     try:
         if isinstance(outcome, AttemptResult):
             if outcome.error is not None:

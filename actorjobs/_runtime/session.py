@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
 from dataclasses import dataclass
@@ -35,7 +35,7 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import build_child_setup
-from actorjobs._jobs import Queue, Schedule
+from actorjobs._jobs import Actor, Queue, Schedule
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.logs import KeepLogs
@@ -319,7 +319,11 @@ class RuntimeSession:
             logger.error("Skipping %s: %s", name, reason)
         services = self.services
         await self.store.workers.save_scripts()
-        isolated_runner = self._new_isolated_runner()
+        isolated_runner = self._new_isolated_runner(queues)
+        actors: dict[str, Callable[[], Actor]] = {name: queue.actor for name, queue in queues.items() if queue.actor}
+        for name, queue in queues.items():
+            if isolated_runner is not None and queue.process is not None:
+                actors[name] = partial(isolated_runner.pool.new_actor, queue.actor or Actor, queue.process)
         if self._options.app is not None:
             context = AppContext(self._options.app)
             await context.start()
@@ -338,6 +342,7 @@ class RuntimeSession:
                 services, declaration, startup_errors=startup_errors, reports_metrics=self._metering is not None
             ),
             app=self.app,
+            actors=actors,
             retention=_retention_by_state(self.settings),
             count_lost_attempts=self.settings.count_lost_attempts,
             owns_process=exit_when_stuck,
@@ -362,8 +367,9 @@ class RuntimeSession:
             services.events.subscribe(_VirtualClockSubscriber(services.clock, self.idle))
             self._closing.callback(services.clock.add_settle_hook(self.idle.wait))
 
-    def _new_isolated_runner(self) -> ChildProcessRunner | None:
-        setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names)
+    def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
+        actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]
+        setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names, actors)
         if setup is None:
             return None
         from actorjobs._isolation.parent.pool import ProcessPool
@@ -424,8 +430,9 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
     ctx = None if variables is None else get_context_from(variables)
     if ctx is None and task_name is not None:
         attempt = executor.running.get(task_name)
-        ctx = None if attempt is None else attempt.ctx
-    return None if ctx is None else (ctx.run_id, ctx.job)
+        ctx = None if attempt is None or attempt.claim.followers else attempt.ctx
+    # In a chunk, any run may be the cause.
+    return None if ctx is None or len(ctx.chunk) > 1 else (ctx.run_id, ctx.job)
 
 
 def _retention_by_state(settings: Settings) -> dict[RunState, float | None]:

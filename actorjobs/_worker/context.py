@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -21,10 +21,11 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_
 from actorjobs._jobs.durable.journal import JournalOptions, build_redactor, group_by_hidden_fields
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
-from actorjobs._model.claims import Claim
+from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.transaction import Transaction
+from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
@@ -150,7 +151,7 @@ async def _encode_log(
         length += sum(len(line.message) + len(line.traceback) for line in lines)
 
         def encode() -> str:
-            return encode_lines(lines, build_redactor(texts).text)
+            return encode_lines(lines, build_redactor(texts, attempt.other_secrets).text)
 
         return encode() if length < LARGE_PAYLOAD_LENGTH else await asyncio.to_thread(encode)
     except Exception:  # The outcome of the attempt must not depend on its log.
@@ -177,24 +178,7 @@ class StoreBackend:
         await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        success = AttemptResult(outcome=Outcome.SUCCEEDED, value=self.definition.encode_result(result))
-        self.attempt.complete(partial(self._confirm, success))
-        settlement = await self.attempt.settlement(success)
-        if await self.services.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
-            raise LeaseLost(
-                f"Run {settlement.claim.run_id} is now owned by another worker. Do not commit the transaction."
-            )
-
-    async def _confirm(self, success: AttemptResult) -> CallResult:
-        """Return the success if its transaction has committed, or else an error."""
-        run_id = self.attempt.claim.run_id
-        # Retention may already have deleted a run that has succeeded.
-        if (await self.services.store.runs.states([run_id])).get(run_id, RunState.SUCCEEDED) is RunState.SUCCEEDED:
-            return success
-        return TransactionRolledBack(
-            "The handler called complete_in(), but its transaction was not committed, so its changes were lost. "
-            "Commit before the handler returns, or in the teardown of the session's provider."
-        )
+        await complete_attempts(self.services.store, self.definition, [self.attempt], tx, [result])
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)
@@ -204,3 +188,35 @@ class StoreBackend:
             claim = self.attempt.claim
             logger.warning("Run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
             self.attempt.cancel(CancelReason.LOST)
+
+
+async def complete_attempts(
+    store: Store, definition: Definition, attempts: Sequence[RunningAttempt], tx: Transaction, results: Sequence[Any]
+) -> None:
+    """Mark runs as succeeded in the handler's transaction. See `JobContext.complete_in`."""
+    successes = [AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value)) for value in results]
+    run_ids = [attempt.claim.run_id for attempt in attempts]
+    states: Mapping[str, RunState] | None = None
+
+    async def confirm(run_id: str, success: AttemptResult) -> CallResult:
+        nonlocal states
+        if states is None:
+            try:
+                states = await store.runs.states(run_ids)
+            except ActorJobsError as error:  # If the transaction has committed, the fence rejects this failure.
+                return error
+        # Retention may already have deleted a run that has succeeded.
+        if states.get(run_id, RunState.SUCCEEDED) is RunState.SUCCEEDED:
+            return success
+        return TransactionRolledBack(
+            "The handler called complete_in(), but its transaction was not committed, so its changes were lost. "
+            "Commit before the handler returns, or in the teardown of the session's provider."
+        )
+
+    settlements: list[Settlement] = []
+    for attempt, success in zip(attempts, successes, strict=True):
+        attempt.complete(partial(confirm, attempt.claim.run_id, success))
+        settlements.append(await attempt.settlement(success))
+    for run_id, state in zip(run_ids, await store.attempts.settle_in(settlements, tx), strict=True):
+        if state is not RunState.SUCCEEDED:
+            raise LeaseLost(f"Run {run_id} is now owned by another worker. Do not commit the transaction.")

@@ -9,7 +9,7 @@ from typing import Any
 from actorjobs._brokers.notifier import RecordJob
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.fetcher import ClaimDue, PoisonCandidates
-from actorjobs._engine.pool import Pool
+from actorjobs._engine.pool import ActorFactory, Pool
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Queue
 from actorjobs._model.cron import zone_data_version
@@ -17,6 +17,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.version import installed_version
+from actorjobs._worker.chunks import ChunkPerformer
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.heartbeat import FindBlockingRun, Heartbeat, OpenStore, VirtualHeartbeat
 from actorjobs._worker.lease import Lease
@@ -43,6 +44,8 @@ class WorkerOptions:
     metadata: WorkerMetadata
     app: Any
     """The application's context, for its actors."""
+    actors: Mapping[str, ActorFactory]
+    """The factory for the actors of each queue that has any."""
     retention: Mapping[RunState, float | None]
     """The retention of finished runs in seconds, by state."""
     count_lost_attempts: bool
@@ -139,6 +142,7 @@ def build_worker_metadata(
 def _build_pools(services: Services, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
     jobs = options.metadata.jobs
     candidates = PoisonCandidates(claim_due=options.claim_due, wake=services.notifier.wake)
+    performers = {name: ChunkPerformer(services, executor) for name, job in services.registry.jobs.items() if job.chunk}
     return [
         Pool(
             services,
@@ -146,6 +150,8 @@ def _build_pools(services: Services, executor: Executor, lease: Lease, options: 
             options=queue,
             jobs=jobs,
             executor=executor,
+            performers=performers,
+            new_actor=options.actors.get(name),
             app=options.app,
             strategy=LimitAwareStrategy(services, queue=name, jobs=jobs),
             claim_due=options.claim_due,

@@ -67,6 +67,8 @@ class IdleCheck:
     @property
     def is_idle(self) -> bool:
         """Whether no attempt, write, dependency check, or published job is in flight."""
+        if any(pool.is_starting or pool.fetcher.is_deferred for pool in self._worker.pools):
+            return False
         return self._is_quiet() and not self._has_runs() and self._worker.services.notifier.is_idle
 
     async def wait(self, after_test: bool) -> None:

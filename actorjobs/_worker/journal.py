@@ -168,12 +168,13 @@ class StoredJournal:
         entry = entry._replace(checkpoint=self._checkpoints.get(entry.name, entry.checkpoint))
         with suppress(ActorJobsError):  # The try is then repeated without being counted.
             await self._writer.saves.put((self._fence, entry))
-        self.replace_actor()
+        slot = self._attempt.slot
+        slot.needs_restart |= slot.actor is not None  # The step may still be using the actor.
         self.journal.gate.end(result, CancelReason.TIMEOUT)
 
     def replace_actor(self) -> None:
         slot = self._attempt.slot
-        slot.needs_restart |= slot.actor is not None
+        slot.needs_restart |= slot.actor is not None and slot.actor.restart_on_cancel
 
     def skip(self, seconds: float | None) -> bool:
         return False

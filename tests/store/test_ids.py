@@ -75,7 +75,7 @@ async def test_aiomysql_is_never_sent_bytes(stores: Stores, mariadb_url: str) ->
     async with engine.begin() as connection:
         await store.dispatches.insert_all([dependent], connection)
         await store.inbox.send_in(Message(id=new_id(), recipient=other.run_id, name="m", value="1"), connection)
-        assert await store.attempts.settle_in(ending(claim), connection) is aj.RunState.SUCCEEDED
+        assert await store.attempts.settle_in([ending(claim)], connection) == [aj.RunState.SUCCEEDED]
     await engine.dispose()
     assert (await store.runs.get(dependent.id)).traceparent == TRACEPARENT
     assert [row.depends_on_id for row in await store.dependencies.list_for_runs([dependent.id])] == AWKWARD_IDS

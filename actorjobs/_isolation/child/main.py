@@ -19,13 +19,15 @@ import signal
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from datetime import datetime
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from actorjobs import _codec as codec
+from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
-from actorjobs._engine.outcome import CallResult, RetryBudget, classify, failed
+from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
 from actorjobs._isolation import child_guard, forking
 from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests, terminate
@@ -35,15 +37,19 @@ from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
-from actorjobs._jobs import Definition, DurableContext, JobContext, get_definition
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs import Actor, Definition, DurableContext, JobContext, get_definition
+from actorjobs._jobs.chunks import ChunkContext
+from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.log_capture import install_capture
-from actorjobs._jobs.logs import KeepLogs, LogSink, RawLine
+from actorjobs._jobs.logs import KeepLogs, LogSink
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.retry import sole_error
+from actorjobs._model.run import CancelReason
+from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import start_task
-from actorjobs.errors import PayloadInvalid
+from actorjobs.errors import PayloadInvalid, RestartActor
 from actorjobs.telemetry._tracing.tracer import Tracer
 
 if TYPE_CHECKING:
@@ -100,6 +106,7 @@ class Child:
         self._pipe = pipe
         self._factory = context
         self._app: Any = None
+        self._actor: Actor | None = None
         self._limits = ResourceLimits(**setup["limits"])
         self._should_recycle = False
         self._jobs: frozenset[str] = frozenset(setup["jobs"])
@@ -136,8 +143,29 @@ class Child:
             self._variables = contextvars.copy_context()
             self.is_ready = True
             self._pipe.send({"kind": "ready"})
-            while (message := await self._pipe.next_message())["kind"] == "run":
-                await self._perform(message)
+            while (message := await self._pipe.next_message())["kind"] != "shutdown":
+                if message["kind"] == "run":
+                    await self._perform(message)
+                elif message["kind"] == "actor":
+                    await self._call_actor(message)
+            if self._actor is not None:
+                await call_with_hooks(self._actor.on_stop)
+
+    async def _call_actor(self, message: Message) -> None:
+        try:
+            if message["method"] == "start":
+                actor: Actor = import_object(message["path"])()
+                actor.app = self._app
+                actor.index = message["index"]
+                await call_with_hooks(actor.on_start)
+                self._actor = actor
+                is_alive = True
+            else:
+                is_alive = self._actor is not None and bool(await self._actor.is_alive())
+        except Exception as error:
+            report_start_failure(self._pipe, error, kind="actor")
+        else:
+            self._pipe.send({"kind": "actor", "is_alive": is_alive})
 
     async def _perform(self, message: Message) -> None:
         self._limits.apply_cpu()
@@ -161,55 +189,76 @@ class Child:
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         backend = PipeJournal(requests, datetime.fromisoformat(message["claimed_at"]))
         inserted_at = datetime.fromisoformat(message["inserted_at"])
-        ctx = build_context(
-            message,
-            definition,
-            app=self._app,
-            backend=PipeBackend(requests),
-            dispatcher=dispatcher,
-            log_sink=self._open_log_sink(message),
-        )
+        runs: list[Message] = message["members"] or [message]
+        channels = [Requests(self._pipe, message["run"], i) for i in range(len(message["members"]))] or [requests]
+        contexts = [self._build_context(definition, *run) for run in zip(runs, channels, strict=True)]
+        ctx = contexts[0]
+        if message["members"]:
+            ctx = ChunkContext(contexts, traceparent=message["context"]["traceparent"])
         if isinstance(ctx, DurableContext):
             backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, inserted_at))
         if tracer is not None:
             variables.run(tracer.attach_context, message["trace"])
         work = self._handle(definition, message, ctx, dispatcher)
         task = backend.task = start_task(work, name=ctx.run_id, context=variables)
-        await asyncio.wait({task})
+        reason = await self._wait(task, definition, ctx)
         backend.close()
         internals = ContextInternals(ctx)
         result = asyncio.CancelledError() if task.cancelled() else task.result()
         if internals.supervisor is not None:
             result = internals.supervisor.conclude(result)
+
+        async def classify_one(index: int, error: BaseException) -> AttemptResult:
+            run = runs[index]
+            self._should_recycle |= is_resource_error(error)
+            is_restart = self._actor is not None and isinstance(sole_error(error), RestartActor)
+            since = internals.last_progress_at or datetime.fromisoformat(run["inserted_at"])
+            budget = RetryBudget(
+                retry=decode_retry(run, definition),
+                backoff_override=lambda count, error: definition.backoff_override(
+                    count, error, run["constructor_args"]
+                ),
+                random=lambda: float(run["jitter"]),
+                failures=contexts[index].failures,
+                elapsed=(backend.now() - since).total_seconds(),
+                may_restart_actor=is_restart and await channels[index].request("restart_actors"),
+            )
+            return internals.redact(classify(error, reason, budget))
+
         if isinstance(result, AttemptResult):
-            return result
-        self._should_recycle |= is_resource_error(result)
+            return replace(result, members=await classify_each(result.members, classify_one))
+        failures = await classify_each([result] * len(runs), classify_one)
+        return replace(failures[0], members=failures if ctx.chunk else ())
 
-        def backoff_override(failures: int, error: BaseException) -> float | None:
-            return definition.backoff_override(failures, error, message["constructor_args"])
-
-        budget = RetryBudget(
-            retry=decode_retry(message, definition),
-            backoff_override=backoff_override,
-            random=lambda: float(message["jitter"]),
-            failures=ctx.failures,
-            elapsed=(backend.now() - (internals.last_progress_at or inserted_at)).total_seconds(),
-        )
-        return internals.redact(classify(result, None, budget))
-
-    def _open_log_sink(self, message: Message) -> LogSink | None:
-        """Return a sink that sends each line immediately, because a timeout kills the child."""
-        if message["keep_logs"] is None:
+    async def _wait(self, task: asyncio.Task[Any], definition: Definition, ctx: JobContext[Any]) -> CancelReason | None:
+        """Wait for the handler, and return the reason if the worker has canceled it."""
+        if self._actor is None:  # The worker cancels by killing this process.
+            await asyncio.wait({task})
             return None
-        keep = KeepLogs(**message["keep_logs"])
-        if keep.all_loggers:
-            install_capture()
-        run = message["run"]
+        receiving = start_task(self._pipe.next_message())
+        await asyncio.wait({task, receiving}, return_when=asyncio.FIRST_COMPLETED)
+        if receiving.cancel():
+            return None
+        reason = CancelReason(receiving.result().get("reason", CancelReason.SHUTDOWN))
+        for context in (ctx, *ctx.chunk):
+            context.cancel_reason = reason
+        if definition.is_async:
+            Cancellation(task).request()
+        if (supervisor := ContextInternals(ctx).supervisor) is not None:
+            supervisor.notify(Signal.INTERRUPT)
+        await asyncio.wait({task})
+        return reason
 
-        def send(line: RawLine) -> None:
-            self._pipe.send({"kind": "line", "run": run, "line": tuple(line)})
-
-        return LogSink(keep, send)
+    def _build_context(self, definition: Definition, message: Message, requests: Requests) -> JobContext[Any]:
+        return build_context(
+            message,
+            definition,
+            app=self._app,
+            actor=self._actor,
+            backend=PipeBackend(requests),
+            dispatcher=PipeDispatcher(requests, self._jobs, self._get_tracer(message)),
+            log_sink=_open_log_sink(message, requests),
+        )
 
     def _get_tracer(self, message: Message) -> Tracer | None:
         """Return a tracer for spans under the attempt, if the worker is tracing."""
@@ -226,10 +275,24 @@ class Child:
     ) -> CallResult:
         constructor_args = message["constructor_args"]
         try:
-            bound = definition.decode_payload(message["payload"], constructor_args, version=message["version"])
+            runs = message["members"] or [message]
+            payloads = [
+                definition.decode_payload(run["payload"], constructor_args, version=run["version"]) for run in runs
+            ]
         except PayloadInvalid as error:
             return error
+        bound = payloads if ctx.chunk else payloads[0]
         return await handle(definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread)
+
+
+def _open_log_sink(message: Message, requests: Requests) -> LogSink | None:
+    """Return a sink that sends each line immediately, because a timeout kills the child."""
+    if message["keep_logs"] is None:
+        return None
+    keep = KeepLogs(**message["keep_logs"])
+    if keep.all_loggers:
+        install_capture()
+    return LogSink(keep, requests.send_line)
 
 
 def _journal_options(message: Message, definition: Definition, inserted_at: datetime) -> JournalOptions:
@@ -284,9 +347,9 @@ def _forward_logs(pipe: Pipe) -> None:
     forward_logs(lambda record: pipe.send({"kind": "log", "record": record}))
 
 
-def report_start_failure(pipe: Pipe, error: BaseException) -> None:
+def report_start_failure(pipe: Pipe, error: BaseException, kind: str = "start_failed") -> None:
     info = codec.truncate_error(error)
-    pipe.send({"kind": "start_failed", "name": info.name, "message": info.message, "stack": info.stack})
+    pipe.send({"kind": kind, "name": info.name, "message": info.message, "stack": info.stack})
 
 
 def import_application(setup: Message) -> Any:

@@ -19,6 +19,7 @@ from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, r
 from actorjobs._jobs import Batch
 from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
 from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, with_step_key, with_step_keys
+from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.framework_hooks import transaction_checks
@@ -177,15 +178,19 @@ class Requests:
     """A channel for the requests of one attempt.
 
     Requests carry the attempt's sequence number, so that a leaked task cannot make
-    requests on behalf of a later attempt.
+    requests on behalf of a later attempt. `member` is the run's position in its chunk.
     """
 
-    def __init__(self, pipe: Pipe, run: int) -> None:
+    def __init__(self, pipe: Pipe, run: int, member: int | None = None) -> None:
         self.pipe = pipe
+        self._member = member
         self._run = run
 
     def send(self, method: str, **params: Any) -> Future[Any]:
-        return self.pipe.request(self._run, method, **params)
+        return self.pipe.request(self._run, method, member=self._member, **params)
+
+    def send_line(self, line: RawLine) -> None:
+        self.pipe.send({"kind": "line", "run": self._run, "member": self._member, "line": tuple(line)})
 
     async def request(self, method: str, **params: Any) -> Any:
         return await asyncio.wrap_future(self.send(method, **params))
@@ -230,7 +235,9 @@ class PipeBackend:
         await self._requests.request("checkpoint", state=dict(state))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        raise InvalidOption("complete_in() is not supported in a child process. Remove isolation= from the job.")
+        raise InvalidOption(
+            "complete_in() is not supported in a child process. Remove isolation= from the job or its queue."
+        )
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         self._requests.pipe.check()

@@ -7,23 +7,24 @@ Children are forked from a fork server where that is safe, and spawned otherwise
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextvars import Context
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.executor import restart_actors
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
 from actorjobs._isolation.messages import Message
+from actorjobs._isolation.parent.actor import ActorProxy
 from actorjobs._isolation.parent.fork_server import ForkServer
 from actorjobs._isolation.parent.process import SHUTDOWN_TIMEOUT, ChildKind, ChildProcess, Fork
 from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
-from actorjobs._jobs import Definition, JobContext, Process
+from actorjobs._jobs import Actor, Definition, Process
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
-from actorjobs._model.claims import Claim
 from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
 
@@ -51,19 +52,31 @@ class ProcessPool:
         self._fork_server = ForkServer.adopt()
         self._is_closed = False
 
-    async def perform(
-        self, definition: Definition, claim: Claim, ctx: JobContext[Any], on_start: Callable[[], None]
-    ) -> CallResult:
+    def new_actor(self, kind: type[Actor], process: Process) -> Actor:
+        """Return a proxy for an actor that will live in a child of its own."""
+        # A queue may have both kinds of handlers, so keep the main thread for `def` handlers.
+        return ActorProxy(kind, partial(self._spawn, ChildKind(process, is_async=False)))
+
+    async def perform(self, definition: Definition, attempt: RunningAttempt) -> CallResult:
         """Perform an attempt in a child process, and return its result or error.
 
         The child classifies the handler's errors, because only the child has the
-        exception objects. `on_start` is called when the child starts the attempt. This
-        method raises only `CancelledError`, after killing the child.
+        exception objects. This method raises only `CancelledError`, after killing the
+        child.
         """
         try:
             trace = None if self._tracer is None else self._tracer.inject_context()
-            message = encode_attempt_message(definition, claim, ctx, jitter=self._services.random.random(), trace=trace)
-            handler = RequestHandler(ctx, self._dispatcher, on_start, self._tracer)
+            message, *members = (
+                encode_attempt_message(
+                    definition, run.claim, run.ctx, jitter=self._services.random.random(), trace=trace
+                )
+                for run in (attempt, *attempt.members)
+            )
+            message["members"] = members
+            restart = partial(restart_actors, self._services.store)
+            handler = RequestHandler(attempt, self._dispatcher, restart, self._tracer)
+            if isinstance(attempt.slot.actor, ActorProxy):
+                return await attempt.slot.actor.perform(attempt, message, handler)
             kind = ChildKind(definition.isolation or Process(), definition.is_async)
             return await self._perform(kind, message, handler)
         except ProcessDied as error:
@@ -81,7 +94,8 @@ class ProcessPool:
                 child = await self._new_child(kind)
             if deadline is not None:  # The timeout excludes the time spent waiting for a child.
                 waited = timedelta(seconds=self._loop.time() - started_at)
-                message["deadline"] = (datetime.fromisoformat(deadline) + waited).isoformat()
+                for run in (message, *message["members"]):
+                    run["deadline"] = (datetime.fromisoformat(deadline) + waited).isoformat()
             try:
                 result = await child.perform(message, handler)
             finally:

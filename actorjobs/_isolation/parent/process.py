@@ -21,11 +21,14 @@ from actorjobs._isolation.protocol import decode_result_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Process
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import CancelReason
 from actorjobs._tasks import start_task
 from actorjobs.errors import ContextMissing, ProcessDied
 
 START_SECONDS: Final = 60.0
 SHUTDOWN_TIMEOUT: Final = 2.0
+CANCEL_TIMEOUT: Final = 4.0
+"""Seconds for a handler to stop cooperatively, within the engine's `CANCEL_GRACE_SECONDS`."""
 EXIT_TIMEOUT: Final = 0.5
 """Seconds to wait for a child's exit status after it has closed its pipe."""
 DRAIN_TIMEOUT: Final = 0.5
@@ -135,6 +138,7 @@ class ChildProcess:
         self._loop = asyncio.get_running_loop()
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
+        self._actor_response: asyncio.Future[Message] = self._loop.create_future()
         self._handler: RequestHandler | None = None
         self._requests: set[asyncio.Task[None]] = set()
         self._fault: str | None = None
@@ -199,11 +203,34 @@ class ChildProcess:
     def when_started(self, call: Callable[[], None]) -> None:
         self._started.add_done_callback(lambda _future: call())
 
-    async def perform(self, message: Message, handler: RequestHandler) -> AttemptResult | None:
+    async def call_actor(self, method: str, **params: Any) -> bool:
+        """Start or check the child's actor, and return whether it is usable.
+
+        Raises:
+            ProcessDied: The method raised an error, or the child exited.
+        """
+        self._actor_response = self._loop.create_future()
+        self._send({"kind": "actor", "method": method, **params})
+        futures: tuple[asyncio.Future[Any], ...] = (self._actor_response, self.exited)
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        if not self._actor_response.done():
+            raise ProcessDied(f"The child process {self._describe_exit()}.")
+        response = self._actor_response.result()
+        if "name" in response:
+            raise start_error(response)
+        return response["is_alive"] is True
+
+    async def perform(
+        self,
+        message: Message,
+        handler: RequestHandler,
+        cooperative_reason: Callable[[], CancelReason | None] = lambda: None,
+    ) -> AttemptResult | None:
         """Return an attempt's result, or `None` if the child exited before starting it.
 
         Canceling this call kills the child. If the child had already sent a result,
-        that result is still returned.
+        that result is still returned. If `cooperative_reason()` returns a reason, the
+        handler first gets `CANCEL_TIMEOUT` to stop by itself.
 
         Raises:
             ProcessDied: The child exited during the attempt.
@@ -214,17 +241,23 @@ class ChildProcess:
         self._result = self._loop.create_future()
         try:
             self._send({**message, "run": self._runs})
-            return await self._await_result()
+            return await self._await_result(cooperative_reason)
         finally:
             self._handler = None
             for task in self._requests:
                 task.cancel()
 
-    async def _await_result(self) -> AttemptResult | None:
+    async def _await_result(self, cooperative_reason: Callable[[], CancelReason | None]) -> AttemptResult | None:
         futures: tuple[asyncio.Future[Any], ...] = (self._result, self.exited)
         try:
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
+            if (reason := cooperative_reason()) is not None:
+                self._send({"kind": "cancel", "reason": reason.value})
+                with suppress(asyncio.CancelledError):  # A second cancellation ends the wait.
+                    await asyncio.wait(futures, timeout=CANCEL_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
+                if self._result.done():
+                    return self._result.result()
             self.kill()
             await asyncio.shield(self.exited)
             if not self._result.done():
@@ -291,11 +324,13 @@ class ChildProcess:
                 case "result" if message["run"] == self._runs and not self._result.done():
                     self._requested_recycle = message["should_recycle"] is True
                     self._result.set_result(decode_result_message(message))
+                case "actor":
+                    self._actor_response.set_result(message)
                 case "request":
                     self._start_request(message, self._handler if message["run"] == self._runs else None)
                 case "line":
                     if self._handler is not None and message["run"] == self._runs:
-                        self._handler.keep_line(message["line"])
+                        self._handler.route(message).keep_line(message["line"])
                 case "log":
                     variables = Context() if self._handler is None else self._handler.variables.copy()
                     # Use the run's context, so that log filters can attribute the record to the run.
@@ -320,7 +355,7 @@ class ChildProcess:
         try:
             if handler is None:
                 raise _attempt_finished_error()
-            response["value"] = await handler.handle(request)
+            response["value"] = await handler.route(request).handle(request)
         except asyncio.CancelledError:
             response["error"] = encode_error(_attempt_finished_error())
         except Exception as error:

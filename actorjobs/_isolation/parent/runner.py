@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -37,29 +38,45 @@ class ChildProcessRunner:
     def __init__(self, services: Services, pool: ProcessPool) -> None:
         self._dispatcher = services.dispatcher
         self._middleware = services.hooks.middleware
-        self._pool = pool
+        self.pool = pool
 
-    async def run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:
+    async def run(
+        self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
+    ) -> CallResult:
         """Return the handler's result or error. The child validates the payload."""
         ctx = attempt.ctx
         bind_handler(ContextInternals(ctx), self._dispatcher)
-        perform = partial(self._pool.perform, definition, attempt.claim, ctx, attempt.child_started)
+        perform = partial(self.pool.perform, definition, attempt)
         if not self._middleware:
             return await perform()
 
         async def call() -> Any:
-            result = await perform()
-            if isinstance(result, BaseException):
-                raise result
-            if result.outcome is not Outcome.SUCCEEDED:
-                raise AttemptFailed(result)
-            return None if result.value is None else definition.decode_result(codec.decode(result.value))
+            value = _decode_value(definition, await perform())
+            if isinstance(value, BaseException):
+                raise value
+            return value
 
         try:
-            return build_result(definition, await call_with_hooks(with_middleware(call, ctx, self._middleware)))
+            value = await call_with_hooks(with_middleware(call, ctx, self._middleware))
+            result = build_result(definition, value, len(ctx.chunk))
         except BaseException as error:
             cause = sole_error(error)
             if not isinstance(cause, AttemptFailed):
                 return error
             codec.clear_frames(error)
             return cause.result
+        if isinstance(result, BaseException):
+            return result
+        members = [member.result if isinstance(member, AttemptFailed) else member for member in result.members]
+        return replace(result, members=members)
+
+
+def _decode_value(definition: Definition, result: CallResult) -> Any:
+    """Return the value or the exception that middleware sees for a child's result."""
+    if isinstance(result, BaseException):
+        return result
+    if result.outcome is not Outcome.SUCCEEDED:
+        return AttemptFailed(result)
+    if result.members:
+        return [_decode_value(definition, member) for member in result.members]
+    return None if result.value is None else definition.decode_result(codec.decode(result.value))

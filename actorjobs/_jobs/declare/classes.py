@@ -38,6 +38,7 @@ from actorjobs._jobs.dispatch.request import (
 )
 from actorjobs._jobs.dispatch.routing import running_handler
 from actorjobs._jobs.durable.context import DurableContext
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
@@ -97,6 +98,8 @@ class Job(Generic[P, R, C]):
 
     Attributes:
         name: The job name. The naming rules of `@job` apply.
+        chunk: Settings for performing many runs per call. With a `Chunk`, implement
+            `perform_chunk` instead of `perform`.
         definition: The validated `Definition`. Abstract classes do not have it.
 
     Example:
@@ -139,6 +142,7 @@ class Job(Generic[P, R, C]):
     isolation: ClassVar[Isolation | None] = None
     on_lease_loss: ClassVar[OnLeaseLoss] = "cancel"
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
+    chunk: ClassVar[Chunk | None] = None
     definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -150,8 +154,9 @@ class Job(Generic[P, R, C]):
             _make_constructor(cls)
             if "name" in cls.__dict__:
                 _define_class(cls, local_names)
-        if inspect.isfunction(cls.__dict__.get("perform")):
-            setattr(cls, "perform", _Perform(cls.__dict__["perform"]))  # noqa: B010
+        for method in ("perform", "perform_chunk"):
+            if inspect.isfunction(cls.__dict__.get(method)):
+                setattr(cls, method, _Perform(cls.__dict__[method]))
 
     if MYPY:  # mypy checks an override against every base class, so this must allow for `DurableJob`.
 
@@ -176,6 +181,20 @@ class Job(Generic[P, R, C]):
                 The run's result, which is stored as JSON (up to `max_size`).
             """
             raise NotImplementedError(f"{type(self).__name__} does not implement perform().")
+
+    def perform_chunk(
+        self, payloads: list[P], ctx: JobContext[C], /
+    ) -> Sequence[R | Exception] | Coroutine[Any, Any, Sequence[R | Exception] | None] | None:
+        """Perform many runs in one call. A job that sets `chunk` must implement this method.
+
+        Args:
+            payloads: The validated payload of each run.
+            ctx: The context of the call. `ctx.chunk` has the context of each run.
+
+        Returns:
+            `None`, or a list with a result or an exception for each payload.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement perform_chunk().")
 
     def backoff(self, failures: int, error: BaseException) -> Duration | None:
         """Compute the delay before the next attempt. Override this for custom backoff.
@@ -430,11 +449,11 @@ class ClassDefinition(Definition):
 
     @property
     def handler(self) -> Callable[..., Any]:
-        return self.cls.perform
+        return self.cls.perform if self.chunk is None else self.cls.perform_chunk
 
     def invoke(self, bound: Any, constructor_args_json: str | None, ctx: JobContext[Any]) -> Any:
         job: Any = self.cls(**self.constructor_args(constructor_args_json))
-        return job.perform(bound, ctx)
+        return job.perform(bound, ctx) if self.chunk is None else job.perform_chunk(bound, ctx)
 
     def backoff_override(self, failures: int, error: BaseException, constructor_args_json: str | None) -> float | None:
         """Call the job's `backoff`. If that fails, log a warning and return `None`."""
@@ -499,7 +518,7 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
             "Declare the payload and result types, as in class X(Job[Payload, Result]), "
             "where Payload is a Pydantic model."
         )
-    _check_perform(cls)
+    perform = _get_perform(cls)
     parameters = [_to_parameter(cls, field, local_names) for field in _get_fields(cls) if field.init]
     limit = LIMITS.constructor_args
     constructor = ParametersPayload(parameters, what="constructor_args", limit=limit) if parameters else None
@@ -512,8 +531,9 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
         options=_collect_options(cls),
         constructor=constructor,
         cls=cls,
-        is_async=inspect.iscoroutinefunction(cls.perform),
-        is_durable=issubclass(cls, DurableJob) or takes_durable_context(cls.perform, local_names),
+        chunk=cls.chunk,
+        is_async=inspect.iscoroutinefunction(perform),
+        is_durable=issubclass(cls, DurableJob) or takes_durable_context(perform, local_names),
     )
     type.__setattr__(cls, "_own_definition", definition)
 
@@ -533,18 +553,21 @@ def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     return options
 
 
-def _check_perform(cls: type[Job[Any, Any, Any]]) -> None:
-    perform = inspect.getattr_static(cls, "perform")
+def _get_perform(cls: type[Job[Any, Any, Any]]) -> Callable[..., Any]:
+    """Validate and return the method that performs the class's runs."""
+    name, payload = ("perform", "payload") if cls.chunk is None else ("perform_chunk", "payloads")
+    perform = inspect.getattr_static(cls, name)
     if isinstance(perform, _Perform):
         perform = perform.function
-    if perform is Job.__dict__["perform"] or not inspect.isfunction(perform):
-        raise InvalidOption("A job class must define `perform(self, payload, ctx)` with def or async def.")
+    if perform is Job.__dict__[name] or not inspect.isfunction(perform):
+        raise InvalidOption(f"This job class must define `{name}(self, {payload}, ctx)` with def or async def.")
     if inspect.isasyncgenfunction(perform) or inspect.isgeneratorfunction(perform):
-        raise InvalidOption("perform() must return a single result and cannot be a generator. Remove the yield.")
+        raise InvalidOption(f"{name}() must return a single result and cannot be a generator. Remove the yield.")
     try:
         get_signature(perform).bind("self", "payload", "ctx")
     except TypeError:
-        raise InvalidOption("perform() must take exactly two arguments, (payload, ctx).") from None
+        raise InvalidOption(f"{name}() must take exactly two arguments, ({payload}, ctx).") from None
+    return perform
 
 
 def _get_fields(cls: type[Any]) -> tuple[dataclasses.Field[Any], ...]:

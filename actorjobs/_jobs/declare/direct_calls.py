@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, TypeVar
 
+from actorjobs._jobs.chunks import ChunkContext
 from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import running_handler, tenant
@@ -21,6 +22,12 @@ def call_directly(definition: Definition | None, handler: Callable[..., Any], /,
     ctx: JobContext[Any] | None = next(filter(lambda value: isinstance(value, JobContext), arguments), None)
     if ctx is None:
         return handler(*args, **kwargs)
+    if definition is not None and definition.chunk is not None and not ctx.chunk:
+        # The test's context stands for every member, so that it records their calls.
+        payloads: Sequence[Any] = next(filter(lambda value: isinstance(value, Sequence), arguments), ())
+        call = ChunkContext([ctx] * max(len(payloads), 1))
+        args = tuple(call if value is ctx else value for value in args)
+        kwargs = {name: call if value is ctx else value for name, value in kwargs.items()}
     if iscoroutinefunction(handler):
         return _await_as_handler(definition, ctx, handler(*args, **kwargs))
     with _as_handler(definition, ctx):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, cast, overload
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, cast, overload
 
 from typing_extensions import TypeVar, Unpack
 
@@ -14,6 +14,7 @@ from actorjobs._jobs.declare.direct_calls import call_directly
 from actorjobs._jobs.declare.signature import read_signature
 from actorjobs._jobs.definition import Definition, FunctionDefinition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 
@@ -58,17 +59,26 @@ class ArgsJob(FunctionJob[R, Call, Returned], ArgsDispatchable[A, R], Generic[A,
 class JobDecorator:
     """The decorator returned by `job` and `listener`."""
 
-    def __init__(self, name: str, options: JobOptions, *, on_created: Callable[[Any], object] | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        options: JobOptions,
+        *,
+        chunk: Chunk | None = None,
+        on_created: Callable[[Any], object] | None = None,
+    ) -> None:
         """Create a decorator.
 
         Args:
             name: The validated job name.
             options: The job's options, which are validated when the decorator is
                 applied.
+            chunk: The settings for performing many runs per call.
             on_created: A callback that receives the new job.
         """
         self._name = name
         self._options = options
+        self._chunk = chunk
         self._on_created = on_created
 
     # Type checkers pick the first matching overload, so models precede plain parameters and async precedes sync.
@@ -129,7 +139,7 @@ class JobDecorator:
         caller = inspect.currentframe()
         local_names = caller.f_back.f_locals if caller and caller.f_back else {}
         with prefix_errors(self._name):
-            signature = read_signature(function, local_names)
+            signature = read_signature(function, local_names, chunked=self._chunk is not None)
             takes_model = signature.payload is not None
             definition = define(
                 FunctionDefinition,
@@ -138,6 +148,7 @@ class JobDecorator:
                 result=signature.result,
                 script=f"{function.__module__}:{function.__qualname__}",
                 options=self._options,
+                chunk=self._chunk,
                 function=function,
                 takes_context=signature.context is not None,
                 is_context_first=signature.is_context_first,
@@ -151,7 +162,39 @@ class JobDecorator:
         return new_job
 
 
-def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
+class ChunkDecorator(Protocol):
+    """The decorator returned by `job(chunk=...)`, whose job is dispatched with one payload."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[list[P], A], Coroutine[Any, Any, None]], /
+    ) -> PayloadJob[P, None, Concatenate[list[P], A], Coroutine[Any, Any, None]]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[list[P], A], Coroutine[Any, Any, Sequence[R | Exception]]], /
+    ) -> PayloadJob[P, R, Concatenate[list[P], A], Coroutine[Any, Any, Sequence[R | Exception]]]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[list[P], A], None], /
+    ) -> PayloadJob[P, None, Concatenate[list[P], A], None]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[list[P], A], Sequence[R | Exception]], /
+    ) -> PayloadJob[P, R, Concatenate[list[P], A], Sequence[R | Exception]]: ...
+
+
+@overload
+def job(name: str, *, chunk: None = None, **options: Unpack[JobOptions]) -> JobDecorator: ...
+
+
+@overload
+def job(name: str, *, chunk: Chunk, **options: Unpack[JobOptions]) -> ChunkDecorator: ...
+
+
+def job(name: str, *, chunk: Chunk | None = None, **options: Unpack[JobOptions]) -> JobDecorator | ChunkDecorator:
     """Turn the decorated function into a job.
 
     Decorating a function does not register it or connect to anything. Pass the job to
@@ -173,6 +216,8 @@ def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
         name: The job name, by convention `category:action`. It has up to 128 characters
             from `a-z`, `0-9`, and `._:-`, and starts with a letter or a digit. Runs are
             stored under this name, so use `aliases` if you change it.
+        chunk: Settings for performing many runs per call. The handler then takes a list
+            of models and an optional `JobContext`. See `Chunk`.
         **options: Any of the `JobOptions`, such as `queue`, `retry`, `timeout`,
             `unique`, and `limits`. Durations are seconds or a `timedelta`.
 
@@ -194,4 +239,4 @@ def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
             await run.result(timeout=60)
         ```
     """
-    return JobDecorator(check_job_name(name), options)
+    return JobDecorator(check_job_name(name), options, chunk=chunk)

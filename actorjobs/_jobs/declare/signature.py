@@ -5,10 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 import types
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import reduce
 from inspect import Parameter
+from operator import or_
 from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel
@@ -43,10 +45,11 @@ class FunctionSignature:
         return self.context is not None and _context_class(self.context.annotation) is DurableContext
 
 
-def read_signature(function: Any, local_names: Mapping[str, Any]) -> FunctionSignature:
+def read_signature(function: Any, local_names: Mapping[str, Any], *, chunked: bool = False) -> FunctionSignature:
     """Read and validate a handler's signature.
 
-    `local_names` is the scope that defines the function, for resolving annotations.
+    `local_names` is the scope that defines the function, for resolving annotations. If
+    `chunked` is true, the payload and result types are those of one run.
 
     Returns:
         The validated signature.
@@ -58,6 +61,8 @@ def read_signature(function: Any, local_names: Mapping[str, Any]) -> FunctionSig
     signature = get_signature(function)
     parameters = [_resolve_parameter(parameter, function, local_names) for parameter in signature.parameters.values()]
     _check_injection(function, parameters)
+    if chunked:
+        return _read_chunk(parameters, _resolve_result(signature, function, local_names))
     models = [parameter for parameter in parameters if is_payload(parameter.annotation)]
     if models:
         return _read_payload(parameters, models[0], _resolve_result(signature, function, local_names))
@@ -189,6 +194,37 @@ def _read_payload(parameters: list[Parameter], payload: Parameter, result: Any) 
         is_context_first=parameters[0] is not payload,
         result=result,
     )
+
+
+def _read_chunk(parameters: list[Parameter], result: Any) -> FunctionSignature:
+    model = _item_type(parameters[0].annotation) if parameters else None
+    if not is_payload(model):
+        raise InvalidOption(
+            "With chunk=, the first parameter must be a list of Pydantic models, as in (events: list[Event], ctx)."
+        )
+    payload = parameters[0].replace(annotation=model)
+    return _read_payload([payload, *parameters[1:]], payload, _read_chunk_result(result))
+
+
+def _read_chunk_result(annotation: Any) -> Any:
+    """Return `T` for `list[T]` or `list[T | Exception]`."""
+    if annotation in (Any, types.NoneType):
+        return annotation
+    item = _item_type(annotation)
+    if item is None:
+        raise InvalidOption(
+            f"With chunk=, the result type must be None, list[Result], or list[Result | Exception], got {annotation}."
+        )
+    members = get_args(item) if get_origin(item) in (Union, types.UnionType) else (item,)
+    results = [member for member in members if not (isinstance(member, type) and issubclass(member, BaseException))]
+    return reduce(or_, results or [types.NoneType])
+
+
+def _item_type(annotation: Any) -> Any:
+    """Return `T` for `list[T]` or `Sequence[T]`, and `None` for other types."""
+    if get_origin(annotation) not in (list, Sequence) or not get_args(annotation):
+        return None
+    return resolve_alias(get_args(annotation)[0]) or types.NoneType
 
 
 def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignature:

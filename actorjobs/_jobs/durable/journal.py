@@ -582,10 +582,10 @@ def group_by_hidden_fields(entries: Iterable[Entry]) -> defaultdict[frozenset[st
     return texts
 
 
-def build_redactor(texts: Mapping[frozenset[str], list[str | None]]) -> Redactor:
+def build_redactor(texts: Mapping[frozenset[str], list[str | None]], extra: frozenset[str] = frozenset()) -> Redactor:
     """Return a redactor for JSON values that are grouped by their secret fields."""
     secrets = (Redactor(names, *_parse(group)).secrets for names, group in texts.items())
-    return Redactor(frozenset(), secrets=frozenset[str]().union(*secrets))
+    return Redactor(frozenset(), secrets=extra.union(*secrets))
 
 
 def _parse(texts: list[str | None]) -> list[Any]:

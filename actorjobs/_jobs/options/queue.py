@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
+from actorjobs._jobs.options.isolation import Isolation, Process, check_isolation
 from actorjobs._jobs.options.limits import By, Limit, check_by, check_limits
 from actorjobs._jobs.options.spec import check_job_name, check_tenant
 from actorjobs._support.validation import check_integer, check_number, set_fields
@@ -48,6 +49,21 @@ class Actor:
 
     app: Any = None
     """The application context (`ctx.app`), which is set before `on_start` is called."""
+
+    index: int = 0
+    """The actor's position in its worker's pool, which is set before `on_start` is called.
+
+    Indexes run from 0 to `concurrency - 1`, and a replacement inherits the index once its
+    predecessor has stopped. While handlers wait for other runs, the pool adds actors with
+    higher indexes, so choose a device with `index % devices`.
+    """
+
+    restart_on_cancel: bool = True
+    """Whether to replace the instance after its run is canceled or times out.
+
+    Set this to `False` if starting is expensive and an interrupted handler leaves the
+    actor usable. An actor whose handler ignores the cancellation is still replaced.
+    """
 
     start_timeout: float | None = 30.0
     """The time limit for `on_start` in seconds (up to one day), or `None` for no limit.
@@ -102,6 +118,9 @@ class Queue:
         external_tenants: The tenants for which jobs may be published in that way.
             Include `None` in the list to allow jobs without a tenant. By default, all
             tenants are allowed.
+        isolation: `"process"` or `Process(...)` to keep each actor in a child process of
+            its own, where it starts once and performs all of its runs. The actor class
+            and the queue's jobs must be defined at module level.
 
     Example:
         ```python
@@ -119,6 +138,7 @@ class Queue:
     weights: Mapping[str, float] = field(default_factory=dict[str, float])
     external_jobs: Collection[str] | None = None
     external_tenants: Collection[str | None] | None = None
+    isolation: Isolation | None = None
 
     def __post_init__(self) -> None:
         set_fields(
@@ -128,6 +148,10 @@ class Queue:
         )
         check_concurrency(self.concurrency)
         _check_actor(self.actor)
+        if self.process is not None and self.actor is not None and "<locals>" in self.actor.__qualname__:
+            raise InvalidOption(
+                "isolation= requires an actor class at the top level of a module, because the child process imports it."
+            )
         _ = self.limits
         if self.fair_by is not None:
             set_fields(self, fair_by=check_by(self.fair_by, "fair_by"))
@@ -137,6 +161,11 @@ class Queue:
             raise InvalidOption("weights= must map fairness keys to numbers, as in weights={'acme': 3}.")
         for weight in self.weights.values():
             check_number(weight, "a weight", low=0.01, high=1000)
+
+    @property
+    def process(self) -> Process | None:
+        """The `isolation` option as a `Process`, or `None` if the actors live in the worker."""
+        return None if self.isolation is None else check_isolation(self.isolation, "isolation")
 
     @property
     def limits(self) -> tuple[Limit, ...]:

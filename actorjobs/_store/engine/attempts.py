@@ -211,14 +211,14 @@ class Attempts:
         held = self._context.dialect.running_attempts(connection, [fence.run_id for fence in unwritten])
         return {fence: RowLocked() for fence in unwritten if (fence.run_id, fence.attempt, fence.owner) in held}
 
-    async def settle_in(self, settlement: Settlement, tx: Transaction) -> RunState | None:
-        """Settle an attempt in the caller's transaction.
+    async def settle_in(self, settlements: Sequence[Settlement], tx: Transaction) -> Sequence[RunState | None]:
+        """Settle attempts in the caller's transaction.
 
         Returns:
-            The run's new state, or `None` if the fencing token is stale.
+            The new state of each run, or `None` if its fencing token is stale.
         """
         return await self._user_transactions.run(
-            tx, lambda connection: self._context.dialect.settle(connection, [settlement])[0]
+            tx, lambda connection: self._context.dialect.settle(connection, settlements)
         )
 
     async def save_progress_updates(self, updates: Sequence[ProgressUpdate]) -> Sequence[bool | RowLocked]:

@@ -19,6 +19,7 @@ from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.chunks import ChunkClaimer
 from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
@@ -73,6 +74,8 @@ class _QueueState:
     fairness: FairQueueState
     cursor: PartitionCursor = field(default_factory=PartitionCursor)
     assign_at: float = 0.0
+    filling_for: float | None = None
+    """The shortest wait of the incomplete chunks in the current round of the cursor."""
 
 
 @dataclass(slots=True)
@@ -237,15 +240,27 @@ class PartitionClaimer:
             for partition_key in scan.candidates
             if (count := capacity.for_partition(partition_key)) > 0
         }
-        if len(free) == 1 and not scan.request.poison_candidates:
+        get_chunk = self._context.partitions.get_chunk
+        chunks = {} if scan.request.poison_candidates else {key: chunk for key in free if (chunk := get_chunk(key))}
+        chunk_claimer = ChunkClaimer(self._sql, scan.connection, scan.where, now)
+        if chunks:  # The first run of a partition stands for its next chunk.
+            filling = chunk_claimer.find_filling(chunks, scan.candidates)
+            scan.queue.filling_for = min(filter(None, (scan.queue.filling_for, *filling.values())), default=None)
+            free = {key: 1 if key in chunks else count for key, count in free.items() if key not in filling}
+        elif len(free) == 1 and not scan.request.poison_candidates:
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
             return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
         choice = choose(self._read_ahead(scan, free), capacity, scan.queue.fairness)
         scan.queue.fairness.record(choice)
-        order = {run_id: index for index, run_id in enumerate(choice.run_ids)}
-        claims = self._sql.by_id.claim(scan.connection, choice.run_ids, owner, now)
-        return sorted(claims, key=lambda claim: order[claim.run_id])
+        chunk_keys = {scan.candidates[key][0]: key for key in chunks}
+        single_ids = [run_id for run_id in choice.run_ids if run_id not in chunk_keys]
+        singles = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, single_ids, owner, now)}
+        claims = (
+            chunk_claimer.claim(key, chunks[key], owner) if (key := chunk_keys.get(run_id)) else singles.get(run_id)
+            for run_id in choice.run_ids
+        )
+        return [claim for claim in claims if claim is not None]
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:
         """Return the candidates from the partitions that have capacity.
@@ -298,7 +313,10 @@ class PartitionClaimer:
         if not stale:
             return claims
         moved = {
-            claim.run_id for claim in claims if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
+            run.run_id
+            for claim in claims
+            if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
+            for run in (claim, *claim.followers)
         }
         self._sql.undo_claim(scan.connection, sorted(moved))
         for partition_key in {partition_key for partition_key, *_ in stale} | {""}:
@@ -345,8 +363,10 @@ class PartitionClaimer:
             if (at := limiter.available_at) and not limiter.available
         ]
         # Runs that became due since the last assignment are not found until the next assignment.
-        delays += [delay for delay in (later.next_due, scan.assign_in) if delay is not None]
-        return replace(later, next_due=max(min(delays), 0.0) if delays else None)
+        delays += [delay for delay in (later.next_due, scan.assign_in, scan.queue.filling_for) if delay is not None]
+        is_deferred = scan.queue.filling_for is not None
+        scan.queue.filling_for = None
+        return replace(later, next_due=max(min(delays), 0.0) if delays else None, is_deferred=is_deferred)
 
 
 def _partial_envelope(

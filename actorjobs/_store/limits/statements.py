@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import orjson
 from sqlalchemy import Connection, TextClause
@@ -68,6 +68,16 @@ GROUP BY partition_key"""
 """The clauses that group running runs with limits by partition."""
 
 
+class ChunkRow(NamedTuple):
+    """A due run that may join a chunk. Rows sort in the order in which they became due."""
+
+    available_at: Any
+    run_id: str
+    lost_attempts: int
+    timeout: float | None
+    length: int
+
+
 class PartitionSql:
     """The partition statements for one database.
 
@@ -110,6 +120,16 @@ ORDER BY priority, available_at LIMIT :most""")
     AND {claimable}
   ORDER BY priority, available_at LIMIT :most {skipping}))
 RETURNING {CLAIMED_SQL}""")
+        self._chunk = [
+            self._text(f"""
+SELECT available_at, id, lost_attempts, timeout, length(payload) FROM {due}
+WHERE {in_queue} AND {waiting} AND partition_key = :partition_key AND {claimable}
+ORDER BY priority, available_at LIMIT :most {skipping}""")
+            for waiting in syntax.is_waiting
+        ]
+        self._due_times = self._text(
+            f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {syntax.in_ids}"
+        )
         self._poisoned = self._text(f"""
 SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
 WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
@@ -214,6 +234,19 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         values = {**where, "partition_key": partition_key, "most": limit, "since": since, "owner": owner, "at": now}
         claims = [row_to_claim(row) for row in connection.execute(self._claim_first, values)]
         return sorted(claims, key=lambda claim: (claim.available_at, claim.run_id))
+
+    def lock_chunk(
+        self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int
+    ) -> list[ChunkRow]:
+        """Lock and return the first claimable runs of a partition."""
+        values = {**where, "partition_key": partition_key, "most": limit}
+        rows = (row for query in self._chunk for row in connection.execute(query, values))
+        return sorted(ChunkRow(row[0], read_id(row[1]), *row[2:]) for row in rows)[:limit]
+
+    def due_times(self, connection: Connection, run_ids: Sequence[str]) -> dict[str, datetime]:
+        """Return the times at which runs became due, omitting runs with lost attempts."""
+        rows = connection.execute(self._due_times, {"ids": self._syntax.pack_ids(run_ids)}) if run_ids else ()
+        return {read_id(row[0]): self._syntax.to_datetime(row[1]) for row in rows if not row[2]}
 
     def find_poison_candidates(
         self, connection: Connection, where: Mapping[str, Any], limit: int

@@ -98,7 +98,7 @@ class Cipher:
 
     def decrypt_claims(self, results: Sequence[ClaimResult]) -> None:
         """Decrypt claims in place, because copying is slower than the decryption."""
-        claims: list[Any] = [claim for result in results for claim in result.claims]
+        claims: list[Any] = [run for result in results for claim in result.claims for run in (claim, *claim.followers)]
         for claim in claims:
             claim.payload = self.decrypt(claim.run_id, claim.payload)
             if claim.constructor_args or claim.meta or claim.checkpoint:

@@ -196,8 +196,10 @@ def _is_too_deep(value: object) -> bool:
 # --- claims ----------------------------------------------------------------------------------------------------------
 
 _STORED_AS = {"run_id": "id", "owner": "claimed_by"}
-CLAIM_COLUMNS = {field.name: _STORED_AS.get(field.name, field.name) for field in fields(Claim)}
-"""The column for each field of `Claim`."""
+CLAIM_COLUMNS = {
+    field.name: _STORED_AS.get(field.name, field.name) for field in fields(Claim) if field.name != "followers"
+}
+"""The column for each stored field of `Claim`."""
 CLAIMED_SQL = ", ".join("nullif(tenant, '') AS tenant" if name == "tenant" else name for name in CLAIM_COLUMNS.values())
 """The select list that `row_to_claim` expects."""
 _TIMESTAMP_FIELDS = [name for name, column in CLAIM_COLUMNS.items() if isinstance(runs.c[column].type, UtcDateTime)]

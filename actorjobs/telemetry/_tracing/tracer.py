@@ -115,6 +115,21 @@ class Tracer:
             logger.exception("Failed to start an attempt span")
         return AttemptSpan(span, creation.parent_context, creation.traceparent, Lineage(claim.job, creation.depth))
 
+    def chunk(self, first: Claim, members: Sequence[str]) -> AttemptSpan:
+        """Start a trace for a shared call, linked to the `traceparent` of each member."""
+        span: Span = trace.INVALID_SPAN
+        try:
+            common = self._builder.common(first.job, first.queue, names.PROCESS)
+            span = self._tracer.start_span(
+                f"chunk {first.job}",
+                context=Context(),
+                attributes={**common, names.MESSAGING_BATCH_MESSAGE_COUNT: len(members)},
+                links=[link(target, names.LINK_CHUNK_MEMBER) for target in map(parse_traceparent, members) if target],
+            )
+        except Exception:
+            logger.exception("Failed to start a chunk span")
+        return AttemptSpan(span, Context(), None, Lineage(first.job, 0))
+
     @contextmanager
     def step(self, name: str) -> Generator[None]:
         """Trace the block as a step of the current attempt.
@@ -183,6 +198,15 @@ class AttemptSpan:
             self._end(settlement)
         except Exception:
             logger.exception("Failed to end an attempt span")
+
+    def end_call(self, *, failed: bool) -> None:
+        """End the span of a shared call. The members' spans record the redacted error."""
+        try:
+            if failed:
+                self._span.set_status(StatusCode.ERROR)
+            self._span.end()
+        except Exception:
+            logger.exception("Failed to end a chunk span")
 
     def _end(self, settlement: Settlement) -> None:
         span = self._span

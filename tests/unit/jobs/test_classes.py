@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, RootModel
 from typing_extensions import TypeAliasType
 
-from actorjobs._jobs import Job, JobContext, JobOptions, JobRef, find_definitions, get_definition, job
+from actorjobs._jobs import Chunk, Job, JobContext, JobOptions, JobRef, find_definitions, get_definition, job
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.options.spec import JOB_CHECKS
 from actorjobs._model.retry import Fixed, Retry
@@ -473,7 +473,7 @@ def test_class_attributes_have_the_types_of_job_options() -> None:
     attributes = {name: get_args(hint)[0] for name, hint in get_type_hints(Job).items()}
     del attributes["name"], attributes["definition"]
     # Narrower, so that code can read these attributes without checking for None.
-    expected = get_type_hints(JobOptions) | {"queue": str, "tags": Sequence[str]}
+    expected = get_type_hints(JobOptions) | {"queue": str, "tags": Sequence[str], "chunk": Chunk | None}
     del expected["upcast"]  # a class method
     assert attributes == expected
 

@@ -1,0 +1,99 @@
+"""The context of a call that performs a chunk of runs."""
+
+# The call's context is assembled from the contexts of its members.
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, NoReturn, TypeAlias
+
+from actorjobs._jobs.context import C, JobContext, R, split_results
+from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
+from actorjobs._jobs.logs import LogSink, RawLine
+from actorjobs._model.transaction import Transaction, resolve_transaction
+from actorjobs.errors import InvalidOption
+
+CompleteAll: TypeAlias = Callable[[Transaction, Sequence[Any]], Awaitable[None]]
+"""A function that marks every member as succeeded in a transaction, with its result."""
+
+
+class ChunkContext(JobContext[C]):
+    """The context of a call, which rejects the operations that belong to a single run.
+
+    A retry may have other members, so nothing durable can be keyed by the call.
+    """
+
+    __slots__ = ("_complete_all",)
+
+    def __init__(
+        self,
+        members: Sequence[JobContext[C]],
+        *,
+        traceparent: str | None = None,
+        complete_all: CompleteAll | None = None,
+    ) -> None:
+        first = members[0]
+        is_mixed = any(member.tenant != first.tenant for member in members)
+        super().__init__(
+            run_id=first.run_id,
+            job=first.job,
+            queue=first.queue,
+            attempt=first.attempt,
+            failures=first.failures,
+            max_attempts=first.max_attempts,
+            tenant=None if is_mixed else first.tenant,
+            traceparent=traceparent or first.traceparent,
+            deadline=first.deadline,
+            app=first.app,
+            cancel_reason=first.cancel_reason,
+            chunk=tuple(members),
+            _idempotency_key="",
+            _backend=first._backend,
+            _actor=first._actor,
+            _log_sink=None if is_mixed else _share_log(members),
+        )
+        self._complete_all = complete_all
+
+    async def complete_in(self, tx: Transaction, result: Any = None) -> None:
+        results = split_results(result, len(self.chunk))
+        if self._complete_all is not None:
+            await self._complete_all(resolve_transaction(tx), results)
+            return
+        for member, value in zip(self.chunk, results, strict=True):
+            await member.complete_in(tx, value)
+
+    async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
+        return await self.chunk[0]._send(request)
+
+    @property
+    def idempotency_key(self) -> str:
+        _reject("idempotency_key")
+
+    @property
+    def meta(self) -> dict[str, Any]:
+        _reject("meta")
+
+    @property
+    def state(self) -> dict[str, Any]:
+        _reject("state")
+
+    async def checkpoint(self, **state: Any) -> None:
+        _reject("checkpoint()")
+
+    async def progress(self, fraction: float, message: str | None = None) -> None:
+        _reject("progress()")
+
+
+def _reject(name: str) -> NoReturn:
+    raise InvalidOption(f"ctx.{name} belongs to one run, but this handler performs a chunk. Use ctx.chunk[i].{name}.")
+
+
+def _share_log(members: Sequence[JobContext[Any]]) -> LogSink | None:
+    sinks = [member._log_sink for member in members if member._log_sink is not None]
+
+    def append(line: RawLine) -> None:
+        for sink in sinks:
+            sink.append(line)
+
+    return LogSink(sinks[0].keep, append) if sinks else None

@@ -1,0 +1,194 @@
+"""Perform the runs of a chunk in one call of their handler.
+
+Each member has an attempt of its own, with a context, a span, and a settlement. The call
+is one more attempt, which is never recorded. It owns the task and the timeout.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any
+
+from actorjobs._engine.attempt import RunningAttempt, Slot
+from actorjobs._engine.executor import Executor, classify_internal_error
+from actorjobs._engine.outcome import CallResult, classify_each
+from actorjobs._engine.services import Services
+from actorjobs._jobs import Definition
+from actorjobs._jobs.chunks import ChunkContext
+from actorjobs._jobs.durable.journal import build_redactor
+from actorjobs._model.claims import Claim, Settlement
+from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
+from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
+from actorjobs._model.transaction import Transaction
+from actorjobs._store import Store
+from actorjobs._worker.context import complete_attempts
+
+WITHHELD = "The message was withheld, because the chunk contained runs of other tenants."
+
+
+class _Member(RunningAttempt):
+    """The attempt of one run, which forwards its cancellation to the shared call."""
+
+    shared: _Call | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        return self.shared is None or self.shared.is_finished
+
+    @property
+    def coroutine(self) -> Any:
+        return self.shared and self.shared.coroutine
+
+    @property
+    def other_secrets(self) -> frozenset[str]:
+        return frozenset() if self.shared is None else self.shared.secrets
+
+    def cancel(self, reason: CancelReason) -> None:
+        if self.shared is None or (reason is CancelReason.LOST and self._survives_lease):
+            return
+        if reason is CancelReason.CANCELED:
+            self.shared.wanted.discard(self)
+            if self.shared.wanted:
+                return
+        self.shared.cancel(reason)
+
+    def abandon(self) -> None:
+        if self.shared is not None:
+            self.shared.abandon()
+
+    async def confirm(self, result: CallResult) -> CallResult:
+        """Return the result of the handler's `complete_in`, if it called that method."""
+        return result if self._completion is None or isinstance(result, BaseException) else await self._completion()
+
+
+class _Call(RunningAttempt):
+    """The call that the members share."""
+
+    def join(self, members: Sequence[_Member], definition: Definition) -> None:
+        self.members = members
+        self.wanted = set(members)
+        """The members that have not been canceled."""
+        self._results: list[str | None] = []
+        self._definition = definition
+        for member in members:
+            member.shared = self
+
+    @cached_property
+    def secrets(self) -> frozenset[str]:
+        """The secrets of all members, any of which an error or a log line may quote."""
+        hidden = self._definition.hidden_fields
+        texts = defaultdict[frozenset[str], list[str | None]](list)
+        texts[hidden] += (*self._results, *(member.claim.payload for member in self.members))
+        texts[hidden - {""}] += (member.claim.meta for member in self.members)
+        return build_redactor(texts).secrets
+
+    def add_results(self, values: Iterable[str | None]) -> None:
+        """Add the secrets in results, which are JSON text."""
+        self._results += values
+        vars(self).pop("secrets", None)
+
+    async def complete_members(self, store: Store, tx: Transaction, results: Sequence[Any]) -> None:
+        self.add_results(map(self._definition.encode_result, results))
+        await complete_attempts(store, self._definition, self.members, tx, results)
+
+    def cancel(self, reason: CancelReason) -> None:
+        if self.ctx.cancel_reason is None:
+            super().cancel(reason)
+            for member in self.members:
+                member.ctx.cancel_reason = self.ctx.cancel_reason
+
+
+class ChunkPerformer:
+    """The engine's `Performer` for jobs with `chunk=`."""
+
+    def __init__(self, services: Services, executor: Executor) -> None:
+        self._services = services
+        self._executor = executor
+
+    async def __call__(self, claim: Claim, slot: Slot) -> list[Settlement]:
+        definition = self._services.registry.jobs[claim.job]
+        attempts = [await self._executor.begin(run, slot, _Member) for run in (claim, *claim.followers)]
+        payloads: dict[_Member, Any] = {}
+        results: dict[_Member, AttemptResult] = {}
+        for attempt in attempts:
+            try:
+                await self._executor.prepare(attempt)
+                run = attempt.claim
+                payloads[attempt] = definition.decode_payload(run.payload, run.constructor_args, version=run.version)
+            except Exception as error:
+                results[attempt] = classify_internal_error(attempt.claim, error)
+        if payloads:
+            results |= zip(payloads, await self._call(payloads, definition, slot), strict=True)
+        return [await self._executor.finish(attempt, results[attempt]) for attempt in attempts]
+
+    async def _call(self, payloads: Mapping[_Member, Any], definition: Definition, slot: Slot) -> list[AttemptResult]:
+        members = list(payloads)
+        clock = self._services.clock
+        tracer = self._services.tracer
+        first = members[0].claim
+        span = tracer.chunk(first, [member.traceparent for member in members]) if tracer.is_on else None
+        call = _Call(claim=first, slot=slot, span=span, claimed_at=clock.monotonic(), clock=clock)
+        runner = self._executor.select_runner(definition, slot)
+        call.configure(definition, isolated=runner.is_isolated)
+        call.ctx = ChunkContext(
+            [member.ctx for member in members],
+            traceparent=call.traceparent,
+            complete_all=partial(call.complete_members, self._services.store),
+        )
+        call.join(members, definition)
+        for member in members:
+            self._executor.register(member)
+        work = runner.run(call, definition, list(payloads.values()))
+        outcome = await call.call(work, self._executor.variables.copy())
+        has_failed = isinstance(outcome, BaseException) or outcome.outcome is not Outcome.SUCCEEDED
+        if span is not None:
+            span.end_call(failed=has_failed)
+        results = await self._conclude(members, outcome, definition, failed=has_failed)
+        call.add_results(result.value for result in results)
+        return _withhold_shared_errors(members, results)
+
+    async def _conclude(
+        self, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
+    ) -> list[AttemptResult]:
+        """Return each member's result, given the outcome of the call."""
+        own = outcome.members if isinstance(outcome, AttemptResult) and outcome.members else [outcome] * len(members)
+        confirmed = [await member.confirm(result) for member, result in zip(members, own, strict=True)]
+
+        async def classify(index: int, error: BaseException) -> AttemptResult:
+            try:
+                return await self._executor.classify(error, members[index], definition)
+            except Exception as internal:  # The run's retry policy is corrupt.
+                return classify_internal_error(members[index].claim, internal)
+
+        results = await classify_each(confirmed, classify)
+        if len(members) == 1:
+            return results
+        # Any member may also have caused the rollback of a transaction.
+        return [
+            _spare(member, result) if failed or before is not after else result
+            for member, result, before, after in zip(members, results, own, confirmed, strict=True)
+        ]
+
+
+def _spare(member: _Member, result: AttemptResult) -> AttemptResult:
+    """Keep a shared error from ending a run, which is performed alone instead."""
+    is_intended = result.outcome is Outcome.SUCCEEDED or member.ctx.cancel_reason is CancelReason.CANCELED
+    if is_intended or decide(member.claim, result).state not in TERMINAL:
+        return result
+    return AttemptResult(outcome=Outcome.INTERRUPTED, error=result.error, is_suspect=True)
+
+
+def _withhold_shared_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> list[AttemptResult]:
+    """Keep only the class of an error that several tenants share, as it may quote any of them."""
+    tenants = defaultdict[ErrorInfo | None, set[str | None]](set)
+    for member, result in zip(members, results, strict=True):
+        tenants[result.error].add(member.claim.tenant)
+    return [
+        replace(result, error=ErrorInfo(name=result.error.name, message=WITHHELD, frames=result.error.frames))
+        if result.error is not None and len(tenants[result.error]) > 1
+        else result
+        for result in results
+    ]
