@@ -84,6 +84,7 @@ nav:
           - docs/jobs/logs.md
           - docs/jobs/large-payloads.md
           - docs/jobs/actors.md
+          - docs/jobs/chunks.md
           - docs/jobs/dependency-injection.md
           - docs/jobs/multi-tenancy.md
           - docs/jobs/cpu-bound.md

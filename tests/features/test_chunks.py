@@ -309,7 +309,7 @@ async def test_the_span_of_a_call_links_to_the_span_of_each_run(sqlite_url: str)
 
 @every_handler
 async def test_inline_dispatch_performs_a_chunk_of_one(job: Any) -> None:
-    with InlineDispatcher(job):
+    with InlineDispatcher():
         assert (await (await job.dispatch(Item(n=7))).result()).chunk == [7]
 
 

@@ -20,7 +20,7 @@ PUBLIC_API = {
         ContinueAsNew Custom DispatchNext DuplicateJob DuplicateRun DurableContext DurableJob EncryptionKeyMissing
         Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
         JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
-        LogLine
+        Chunk LogLine
         Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
         RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
         RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
@@ -71,7 +71,8 @@ PUBLIC_API = {
         Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink Definition
         DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Injector
         Isolation Supply
-        JobClass JobDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict OnLeaseLoss Overlap
+        JobClass JobDecorator
+        ChunkDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict OnLeaseLoss Overlap
         PayloadJob Received Relation RunKey StepKind StepOptions StepState Timer Transaction Upcast Via WaitSource
         While
     """,
