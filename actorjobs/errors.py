@@ -50,6 +50,7 @@ __all__ = [
     "StorePermissionDenied",
     "StoreRequired",
     "StoreUnavailable",
+    "StreamFull",
     "TopologyMismatch",
     "TransactionRolledBack",
     "UnexpectedCancellation",
@@ -84,6 +85,10 @@ class InvalidOption(ActorJobsError, ValueError):
 
 class PayloadInvalid(ActorJobsError, ValueError):
     """A payload fails validation or cannot be stored as JSON without loss."""
+
+
+class StreamFull(PayloadInvalid):
+    """A run's stream has reached its size limit. The run or step is not retried."""
 
 
 class ResultInvalid(ActorJobsError, ValueError):

@@ -1,4 +1,4 @@
-"""Export runs with their attempts, steps, history and logs for `runtime.runs.export`."""
+"""Export runs with their attempts, steps, history, logs and streams for `runtime.runs.export`."""
 
 from __future__ import annotations
 
@@ -41,12 +41,13 @@ async def export_runs(services: Services, audit: Audit, where: RunFilter) -> Asy
 
 
 async def load_run_details(store: Store, run: Run) -> dict[str, Any]:
-    attempts, history, [steps], messages, logs = await asyncio.gather(
+    attempts, history, [steps], messages, logs, stream = await asyncio.gather(
         store.runs.attempts(run.id),
         store.runs.history(run.id),
         store.journal.list_for_runs([run.id]),
         store.inbox.list_for_run(run.id),
         store.runs.logs(run.id),
+        store.streams.entries(run.id),
     )
     return {
         "run": run,
@@ -55,4 +56,5 @@ async def load_run_details(store: Store, run: Run) -> dict[str, Any]:
         "messages": list(messages),
         "history": list(history),
         "logs": list(logs),
+        "stream": stream,
     }

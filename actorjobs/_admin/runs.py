@@ -61,6 +61,7 @@ from actorjobs._model.run import (
     progress_report,
     with_inherited_trace,
 )
+from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.records import RunCounts, RunPage
@@ -70,6 +71,7 @@ from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.results import Results
+from actorjobs._worker.streams.reader import StreamReader
 from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
@@ -147,6 +149,9 @@ class Runs:
         self._sender = MessageSender(services, audit, send=send, get_run=self._reads.put)
         self._results = results
         self._resolver = resolver
+        self._streams = StreamReader(
+            self._store, results, get_run=self.get, check_dependencies=self._check_dependencies
+        )
 
     async def get(self, run_id: str) -> Run:
         """Fetch the current state of a run.
@@ -1165,6 +1170,29 @@ class Runs:
                     continue
                 await self._check_dependencies(run)
                 await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS)
+
+    def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
+        """Read the values that a run's handler passes to `ctx.write_stream`.
+
+        Args:
+            run_id: The ID of the run.
+            after: The ID of the last entry received, as an integer or as the text of a
+                `Last-Event-ID` header. `None` reads from the start.
+
+        Returns:
+            An async iterator of the stored entries, then of each new entry. It ends when
+            the run has finished, whether or not it succeeded.
+
+        Raises:
+            InvalidOption: `after` is not an entry ID. The iterator raises the other errors.
+            RunNotFound: The run does not exist.
+            RunFailed: The run depends on a run or a batch that has failed.
+            PolicyDenied: The policy does not allow reading the run.
+            EncryptionKeyMissing: This process does not have the key to decrypt the stream.
+            ResultInvalid: The stored stream is corrupt.
+            NoRuntime: The runtime was closed.
+        """
+        return self._streams.read(run_id, parse_after(after))
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
         """Export all matching runs, oldest first.

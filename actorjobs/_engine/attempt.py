@@ -101,6 +101,8 @@ class RunningAttempt:
         self.is_on_loop = False
         self.read_log: Callable[[AttemptResult], Awaitable[str | None]] | None = None
         """The source of `Settlement.log`, which the `ContextFactory` may set."""
+        self.before_settlement: Callable[[AttemptResult], Awaitable[AttemptResult]] | None = None
+        """A hook that finishes the context's pending writes, and can replace the result."""
         self._survives_lease = False
         self._span = span
         self._clock = clock
@@ -128,6 +130,11 @@ class RunningAttempt:
     def is_finished(self) -> bool:
         """Whether the handler has ended or has been abandoned."""
         return self._result.done()
+
+    @property
+    def is_completing(self) -> bool:
+        """Whether `complete` has been called."""
+        return self._completion is not None
 
     @property
     def supervisor(self) -> Supervisor | None:
@@ -264,6 +271,8 @@ class RunningAttempt:
 
     async def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""
+        if self.before_settlement is not None:
+            result = await self.before_settlement(result)
         claim = self.claim
         trace_id = None
         if self._span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):

@@ -33,6 +33,7 @@ _CONTEXT_FIELDS = (
     "tenant",
     "traceparent",
     "_idempotency_key",
+    "_has_stream",
 )
 
 

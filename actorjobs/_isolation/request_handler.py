@@ -17,6 +17,7 @@ from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import get_journal
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
+from actorjobs._model.streams import Source
 from actorjobs.telemetry._tracing.tracer import Tracer
 
 
@@ -38,6 +39,7 @@ class RequestHandler:
         self.variables = copy_context()
         self.on_start = on_start
         self._ctx = ctx
+        self._backend = ContextInternals(ctx).backend
         self._dispatcher = dispatcher
         self._tracer = tracer
         self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
@@ -60,6 +62,10 @@ class RequestHandler:
                 return await self._ctx.progress(request["fraction"], request["message"])
             case "checkpoint":
                 return await self._ctx.checkpoint(**request["state"])
+            case "write_stream":
+                return await self._backend.write_stream(Source(*request["source"]), request["text"])
+            case "seal_stream":
+                return await self._backend.seal_stream(Source(*request["source"]), request["checkpoint"])
             case "journal" if self._journal is not None:
                 return await self._journal.handle(request)
             case "accept":

@@ -42,6 +42,7 @@ from actorjobs._model.run import (
     parse_trace_id,
     with_inherited_trace,
 )
+from actorjobs._model.streams import MAX_VALUE_BYTES, Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, describe
 
@@ -72,6 +73,12 @@ class AttemptBackend(Protocol):
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None: ...
 
     async def complete_in(self, tx: Transaction, result: Any) -> None: ...
+
+    async def write_stream(self, source: Source, text: str) -> None: ...
+
+    async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
+        """Flush the stream before a step or a checkpoint is recorded. See `Stream.seal`."""
+        ...
 
     def run_on_loop(self, make: Callable[[], Any]) -> Any:
         """Await `make()` on the runtime's event loop, from a handler's thread."""
@@ -192,6 +199,9 @@ class JobContext(DispatchMixin, Generic[C]):
     _log_sink: LogSink | None = None
     _batches: Counter[str] | None = None
     """The number of batches that the handler has created, by name and callbacks."""
+    _has_stream: bool = False
+    """Whether this attempt or an earlier one has written to the stream."""
+    _checkpoint_digest: str | None = None
     _supervisor: Supervisor | None = None
     _after_checkpoint: Callable[[], Awaitable[None]] | None = None
 
@@ -284,11 +294,40 @@ class JobContext(DispatchMixin, Generic[C]):
             PayloadInvalid: The state is too large or cannot be stored as JSON.
         """
         stored, text = checkpoint_codec(self._max_size).encode(state)
+        if self._has_stream:
+            await self._backend.seal_stream(self._stream_source(), digest_checkpoint(text))
         await self._backend.save_checkpoint(stored)
         self._checkpoint = text
+        self._checkpoint_digest = None
         self._state = stored
         if self._after_checkpoint is not None:
             await self._after_checkpoint()
+
+    async def write_stream(self, value: Any) -> None:
+        """Append a value to the run's stream, for `RunHandle.read_stream`.
+
+        Values are buffered for 50 ms, and are stored before a step, a checkpoint, or
+        the end of the attempt is recorded. When code runs again, the values that it
+        repeats are dropped. If it writes different values, readers receive a reset.
+
+        Args:
+            value: A JSON-compatible value of up to 256 KiB.
+
+        Raises:
+            PayloadInvalid: The value is too large or cannot be stored as JSON.
+            StreamFull: The stream has reached 100,000 entries or 16 MiB.
+            InvalidOption: The handler has ended, or has already called `complete_in`,
+                or the step has already called `record_step_in`.
+        """
+        source = self._stream_source()
+        text = _stream_codec().encode_text(value)
+        self._has_stream = True
+        await self._backend.write_stream(source, text)
+
+    def _stream_source(self) -> Source:
+        if self._checkpoint_digest is None:
+            self._checkpoint_digest = digest_checkpoint(self._checkpoint)
+        return Source(checkpoint=self._checkpoint_digest)
 
     async def complete_in(self, tx: Transaction, result: Any = None) -> None:
         """Mark the run as succeeded inside your own transaction.
@@ -322,6 +361,10 @@ class JobContext(DispatchMixin, Generic[C]):
     def progress_sync(self, fraction: float, message: str | None = None) -> None:
         """Report progress from a `def` handler. See `progress`."""
         self._on_loop(lambda: self.progress(fraction, message))
+
+    def write_stream_sync(self, value: Any) -> None:
+        """Append a value to the stream from a `def` handler. See `write_stream`."""
+        self._on_loop(lambda: self.write_stream(value))
 
     def checkpoint_sync(self, **state: Any) -> None:
         """Save a checkpoint from a `def` handler. See `checkpoint`."""
@@ -398,6 +441,10 @@ class ContextInternals:
     def last_progress_at(self) -> datetime | None:
         supervisor = self.supervisor
         return None if supervisor is None else supervisor.changed_at
+
+    @property
+    def has_stream(self) -> bool:
+        return self.context._has_stream
 
     @property
     def backend(self) -> AttemptBackend:
@@ -567,6 +614,11 @@ def get_context_from(variables: Context) -> JobContext[Any] | None:
 
 def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:
     return handler.context if isinstance(handler, ContextInternals) else None
+
+
+@cache
+def _stream_codec() -> codec.TypeCodec:
+    return codec.TypeCodec(Any, what="stream value", limit=MAX_VALUE_BYTES)
 
 
 @cache

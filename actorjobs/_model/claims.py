@@ -69,6 +69,7 @@ class Claim(AttemptCounters):
     claimed_at: datetime
     partition_key: str = ""
     replay_of: str | None = None
+    has_stream: bool | None = None
 
     @property
     def fence(self) -> Fence:

@@ -28,6 +28,7 @@ from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.middleware import Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
+from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
 from actorjobs._tasks import portal_loop, run_in_new_loop, run_on_loop, start_task
@@ -40,11 +41,24 @@ class LocalBackend:
     Calls from a `def` handler run on `loop`, or on a temporary loop if there is none.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None, entries: list[StreamEntry] | None = None) -> None:
         self._loop = loop
         self.progress_updates: list[tuple[float, str | None]] = []
         self.checkpoints: list[Mapping[str, Any]] = []
         self.completions: list[Any] = []
+        self.entries = [] if entries is None else entries
+        self._stream = Stream()
+
+    async def write_stream(self, source: Source, text: str) -> None:
+        self._stream.write(source, text)
+        self._flush()
+
+    async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
+        self._stream.seal(source, checkpoint)
+        self._flush()
+
+    def _flush(self) -> None:
+        self.entries.extend(entry for segment in self._stream.take() for entry in segment.entries())
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
         self.progress_updates.append((fraction, message))
@@ -66,10 +80,11 @@ async def perform_inline(
     dispatcher: Dispatcher,
     app: Any,
     middleware: Sequence[Middleware] = (),
+    stream: list[StreamEntry] | None = None,
 ) -> Any:
     """Call the handler once, ignoring `isolation=`.
 
-    Exceptions from the handler propagate.
+    Exceptions from the handler propagate. Its stream entries are appended to `stream`.
 
     Returns:
         The handler's result.
@@ -82,7 +97,7 @@ async def perform_inline(
     """
     constructor_args = codec.encode(envelope.constructor_args) if envelope.constructor_args else None
     bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
-    ctx = _build_context(definition, envelope, app)
+    ctx = _build_context(definition, envelope, app, stream)
     if isinstance(ctx, DurableContext):
         retry = definition.retry if envelope.retry is None else definition.retry.overridden_by(envelope.retry)
         options = JournalOptions(
@@ -146,7 +161,9 @@ async def _find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | Non
     return RunOutcome(run.state, run.result)
 
 
-def _build_context(definition: Definition, envelope: Envelope, app: Any) -> JobContext[Any]:
+def _build_context(
+    definition: Definition, envelope: Envelope, app: Any, stream: list[StreamEntry] | None
+) -> JobContext[Any]:
     timeout = None if definition.is_durable else envelope.timeout
     deadline = None if timeout is None else datetime.now(UTC) + timedelta(seconds=timeout)
     return (DurableContext if definition.is_durable else JobContext)(
@@ -161,7 +178,7 @@ def _build_context(definition: Definition, envelope: Envelope, app: Any) -> JobC
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _backend=LocalBackend(portal_loop()),
+        _backend=LocalBackend(portal_loop(), stream),
         _meta=codec.encode(envelope.meta),
         _max_size=definition.max_size,
     )

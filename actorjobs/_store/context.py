@@ -37,6 +37,7 @@ from actorjobs._store.schema.tables import (
     messages,
     runs,
     steps,
+    streams,
     waits,
 )
 from actorjobs._store.sql.backend import Backend
@@ -270,13 +271,13 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
 
 
 def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
-    """Delete runs with their dependencies, journals, messages, attempts and events.
+    """Delete runs with their dependencies, journals, messages, streams, attempts and events.
 
     Every deletion of a run must go through this function.
     """
     details = (steps.c.run_id, waits.c.run_id, messages.c.recipient_id, attempts.c.run_id, events.c.run_id)
     for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-        for column in (dependencies.c.dependent_id, *details, runs.c.id):
+        for column in (dependencies.c.dependent_id, *details, streams.c.run_id, runs.c.id):
             connection.execute(delete(column.table).where(among(column, ids[start : start + 5000])))
 
 

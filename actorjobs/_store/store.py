@@ -46,6 +46,7 @@ from actorjobs._store.workflows.batches import BatchStore
 from actorjobs._store.workflows.dependencies import DependencyStore
 from actorjobs._store.workflows.inbox import Inbox
 from actorjobs._store.workflows.journal import JournalStore, SuspensionHook
+from actorjobs._store.workflows.streams import StreamStore
 from actorjobs._store.workflows.uniqueness import yield_to_newer_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption
@@ -96,6 +97,7 @@ class Store:
         self.depth = DepthStore(context)
         self.runs = RunStore(context)
         self.journal = JournalStore(context, user_transactions)
+        self.streams = StreamStore(context, user_transactions)
         self.inbox = Inbox(context, user_transactions)
         self.retention = Retention(context)
         self.schedules = ScheduleStore(context, self.dispatches, user_transactions)

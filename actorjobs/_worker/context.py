@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,11 +25,12 @@ from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
+from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.engine.attempts import ProgressUpdate
-from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
+from actorjobs._worker.streams.writer import StreamWriter
 from actorjobs.errors import ActorJobsError, LeaseLost, TransactionRolledBack
 
 logger = logging.getLogger("actorjobs.worker")
@@ -67,7 +69,10 @@ class ContextBuilder:
             definition=definition,
             loop=self._loop,
             save_update=self._save_update,
+            journal_writer=self._journal_writer,
         )
+        if claim.has_stream:
+            await backend.open_stream().load()
         sink = None
         if self._keep_logs is not None:
             log = AttemptLog()
@@ -92,6 +97,7 @@ class ContextBuilder:
             _actor=attempt.slot.actor,
             _max_size=definition.max_size,
             _log_sink=sink,
+            _has_stream=bool(claim.has_stream),
         )
         if isinstance(ctx, DurableContext):
             self._add_journal(ctx, attempt, definition)
@@ -158,15 +164,29 @@ async def _encode_log(
         return None
 
 
-@frozen
+@dataclass(slots=True, kw_only=True)
 class StoreBackend:
-    """The backend for an attempt's fenced writes: progress and checkpoints."""
+    """The backend for an attempt's fenced writes: progress, checkpoints, and its stream."""
 
     services: Services
     attempt: RunningAttempt
     definition: Definition
     loop: asyncio.AbstractEventLoop
     save_update: Callable[[ProgressUpdate], Awaitable[bool]]
+    journal_writer: JournalWriter
+    stream: StreamWriter | None = None
+
+    def open_stream(self) -> StreamWriter:
+        if self.stream is None:
+            self.stream = StreamWriter(self.attempt, self.services.store, self.journal_writer.streams.put)
+        return self.stream
+
+    async def write_stream(self, source: Source, text: str) -> None:
+        self.open_stream().write(source, text)
+        await asyncio.sleep(0)  # A handler that awaits nothing else would starve the flush.
+
+    async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
+        await self.open_stream().seal(source, checkpoint, tx)
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
         await self._save(
@@ -178,6 +198,8 @@ class StoreBackend:
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         success = AttemptResult(outcome=Outcome.SUCCEEDED, value=self.definition.encode_result(result))
+        if self.stream is not None:
+            await self.stream.complete_in(tx)
         self.attempt.complete(partial(self._confirm, success))
         settlement = await self.attempt.settlement(success)
         if await self.services.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:

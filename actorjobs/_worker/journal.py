@@ -21,6 +21,7 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Run
+from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
 from actorjobs._store.workflows.inbox import Delivery, Message
@@ -34,7 +35,7 @@ T = TypeVar("T")
 
 
 class JournalWriter:
-    """The group commits for the journals and messages of one process."""
+    """The group commits for the journals, messages, and streams of one process."""
 
     def __init__(self, store: Store, writer: GroupCommitWriter, resolver: DependencyResolver) -> None:
         self._store = store
@@ -46,9 +47,12 @@ class JournalWriter:
         self.loads = GroupCommit[str, Snapshot]("journal loads", partial(self._persist, journal.load))
         self.polls = GroupCommit[str, Sequence[str]]("wait polls", journal.poll)
         self.messages = GroupCommit[Message, Delivery]("messages", self._send, LOCKED_SECONDS)
+        self.streams = GroupCommit[tuple[Fence, Sequence[Segment]], bool](
+            "streams", partial(self._persist, store.streams.append), LOCKED_SECONDS
+        )
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
-        writer.register(self.saves, self.waits, self.loads, self.polls, self.messages)
+        writer.register(self.saves, self.waits, self.loads, self.polls, self.messages, self.streams)
 
     async def _persist(
         self, commit: Callable[[Sequence[I]], Awaitable[Sequence[T | Exception]]], items: Sequence[I]

@@ -57,8 +57,7 @@ class Results(Subscriber):
         Raises:
             NoRuntime: The runtime was closed.
         """
-        if self._is_closed:
-            raise _closed_error()
+        self.check_open()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         waiting = self._waiting.setdefault(run_id, set())
@@ -78,6 +77,11 @@ class Results(Subscriber):
             waiting.discard(future)
             if not waiting and self._waiting.get(run_id) is waiting:
                 del self._waiting[run_id]
+
+    def check_open(self) -> None:
+        """Raise `NoRuntime` if the runtime has been closed."""
+        if self._is_closed:
+            raise _closed_error()
 
     def start(self) -> None:
         self._polling.start()

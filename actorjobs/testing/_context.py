@@ -21,6 +21,7 @@ from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
+from actorjobs._model.streams import StreamEntry
 from actorjobs._runtime.inline import LocalBackend
 from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
 
@@ -127,6 +128,11 @@ class FakeContext(DurableContext[C]):
     def checkpoints(self) -> list[Mapping[str, Any]]:
         """The state passed to each `checkpoint()` call."""
         return self._local_backend.checkpoints
+
+    @property
+    def stream(self) -> list[StreamEntry]:
+        """The entries that a reader would receive from the `write_stream()` calls."""
+        return self._local_backend.entries
 
     @property
     def completions(self) -> list[Any]:

@@ -19,6 +19,7 @@ from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id, progress_report
+from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
@@ -46,6 +47,7 @@ class BaseDispatcher(DispatchMixin):
     """A context manager that captures the dispatches in its block as in-memory runs."""
 
     def __init__(self) -> None:
+        self._streams: dict[str, list[StreamEntry]] = {}
         self._runs: dict[str, Run] = {}
         self._envelopes: dict[str, Envelope] = {}
         self._keys: dict[tuple[str | None, str, str], Envelope] = {}
@@ -200,6 +202,24 @@ class BaseDispatcher(DispatchMixin):
         """
         return progress_report(await self.get(run_id))
 
+    async def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
+        """Iterate over the stream of a run, without waiting for new entries.
+
+        Args:
+            run_id: The ID of the run.
+            after: The ID of the last entry received, or `None` to read from the start.
+
+        Yields:
+            The entries that the handler has written.
+
+        Raises:
+            InvalidOption: `after` is not an entry ID.
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
+        await self.get(run_id)
+        for entry in self._streams.get(run_id, [])[parse_after(after) :]:
+            yield entry
+
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         """Iterate over the history of a run.
 
@@ -306,7 +326,8 @@ class InlineDispatcher(BaseDispatcher):
                 text = merge_result(encode(envelope.payload), after.input_fields, encode(run.result))
                 envelope = envelope.model_copy(update={"payload": decode(text)})
         try:
-            result = await perform_inline(definition, envelope, dispatcher=self, app=self._app)
+            stream = self._streams[envelope.id] = []
+            result = await perform_inline(definition, envelope, dispatcher=self, app=self._app, stream=stream)
         except Snooze as snooze:
             self._runs[envelope.id] = _waiting_run(envelope, wait=snooze.delay)
         except RetryLater as retry:

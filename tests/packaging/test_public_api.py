@@ -20,7 +20,7 @@ PUBLIC_API = {
         ContinueAsNew Custom DispatchNext DuplicateJob DuplicateRun DurableContext DurableJob EncryptionKeyMissing
         Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
         JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
-        LogLine
+        LogLine StreamEntry StreamFull
         Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
         RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
         RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
@@ -41,7 +41,7 @@ PUBLIC_API = {
         IgnoredCancellation InvalidOption LeaseLost NoRuntime NotDurable PayloadInvalid PolicyDenied ProcessDied
         RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunCanceled RunFailed RunNotFound
         RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreRequired StoreUnavailable
-        TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
+        StreamFull TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
     """,
     "actorjobs.events": "Event emit listener record",
     "actorjobs.integrations": "",

@@ -20,6 +20,7 @@ from actorjobs._jobs import Batch
 from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
 from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, with_step_key, with_step_keys
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
+from actorjobs._model.streams import Source, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.framework_hooks import transaction_checks
 from actorjobs._tasks import portal_loop, run_on_loop
@@ -229,6 +230,12 @@ class PipeBackend:
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
         await self._requests.request("checkpoint", state=dict(state))
 
+    async def write_stream(self, source: Source, text: str) -> None:
+        await self._requests.request("write_stream", source=list(source), text=text)
+
+    async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
+        await self._requests.request("seal_stream", source=list(source), checkpoint=checkpoint)
+
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         raise InvalidOption("complete_in() is not supported in a child process. Remove isolation= from the job.")
 
@@ -309,6 +316,9 @@ class PipeReader:
     async def progress(self, run_id: str) -> Mapping[str, Any] | None:
         report: Mapping[str, Any] | None = await self._requests.request("get_progress", run_id=run_id)
         return report
+
+    def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
+        raise InvalidOption("read_stream() is not supported in a child process. Remove isolation= from the job.")
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         raise InvalidOption("events() is not supported in a child process. Use run() or result() instead.")

@@ -46,6 +46,7 @@ from actorjobs._model.run import (
     new_id,
     new_traceparent,
 )
+from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import InvalidOption, ResultInvalid, RunFailed
@@ -254,6 +255,30 @@ class RunHandle(Generic[R_co]):
                 failed chain does.
         """
         return self._reader.events(self.id)
+
+    def read_stream(self, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
+        """Read the values that the handler passes to `ctx.write_stream`.
+
+        Unlike `result`, this method does not follow a replay, which has its own stream.
+
+        Args:
+            after: The ID of the last entry received, as an integer or as the text of a
+                `Last-Event-ID` header. `None` reads from the start.
+
+        Returns:
+            An async iterator of the stored entries, then of each new entry. It ends when
+            the run has finished, whether or not it succeeded.
+
+        Raises:
+            InvalidOption: `after` is not an entry ID. The iterator raises the other errors.
+            RunNotFound: The run does not exist.
+            RunFailed: The run depends on a run or a batch that has failed.
+            PolicyDenied: The policy does not allow reading the run.
+            EncryptionKeyMissing: This process does not have the key to decrypt the stream.
+            ResultInvalid: The stored stream is corrupt.
+            NoRuntime: The runtime was closed.
+        """
+        return self._reader.read_stream(self.id, after=after)
 
     @property
     def _reader(self) -> RunReader:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
+from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
@@ -69,6 +70,8 @@ class RunReader(Protocol):
         ...
 
     async def progress(self, run_id: str) -> Mapping[str, Any] | None: ...
+
+    def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]: ...
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]: ...
 

@@ -39,6 +39,7 @@ from actorjobs._jobs.options.spec import Options, check_options, check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
+from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunCanceled, describe
@@ -337,6 +338,28 @@ class DurableContext(JobContext[C]):
                 'Give each item its own step, as in ctx.step(f"load {page}", load, page), or move the whole loop '
                 "with its checkpoints into one step."
             )
+
+    def _stream_source(self) -> Source:
+        journal = self._journal
+        if (current := self._running_step) is not None:
+            current.check_running("write_stream()")
+            if current.recorded is not None:
+                raise InvalidOption(
+                    "write_stream() was called after record_step_in(), so a crash could lose the value. "
+                    "Write it earlier, or after the step."
+                )
+            return current.stream_source
+        if isinstance(branch := effect_scope.get(), Branch):
+            journal.gate.check()
+            # Omit the fork numbers, which depend on timing in `ctx.branches()`.
+            path = "/".join(part.partition(".")[2] for part in branch.path.split("/"))
+            return Source(branch=f"/{path}", call=journal.calls)
+        if journal.gate.loop is not None and not journal.gate.is_finished:
+            journal.gate.refuse(
+                "write_stream() was called in a thread without the handler's context variables, so its step is "
+                "unknown. Start the thread with asyncio.to_thread() or contextvars.copy_context().run()."
+            )
+        return super()._stream_source()
 
     async def record_step_in(self, tx: Transaction, result: Any = None) -> None:
         """Record the running step's result inside your own transaction.

@@ -123,6 +123,8 @@ class Journal:
         """A callback that forwards signals to the handler's child process."""
         self.skipped: str | None = None
         """The name of an operation that was discarded without being awaited."""
+        self.calls = 0
+        """The number of calls of the handler, which only tests repeat."""
         self._root = Branch(self.gate)
         self._seq = 0
         self._steps: set[str] = set()
@@ -188,6 +190,7 @@ class Journal:
     def _supervise(self) -> Generator[None]:
         gate = self.gate
         track_connections()
+        self.calls += 1
         self._steps.clear()
         self._repeats.clear()
         self.skipped = None

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from inspect import isawaitable
+from itertools import count
 from typing import Any, TypeVar, cast
 
 import anyio.to_thread
@@ -27,6 +28,7 @@ from actorjobs._model.journal import GENERATED_KEY, Entry, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason, Outcome
+from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
 from actorjobs._support.framework_hooks import thread_hooks
@@ -65,6 +67,7 @@ PERMANENT_ERRORS = (
 """The errors that are never retried: `Fail`, and the library's own refusals."""
 
 _NO_OUTCOME = BranchOutcome()
+_TRY_NUMBERS = count()
 
 
 @dataclass(slots=True)
@@ -105,6 +108,26 @@ class StepTry:
         self.watchdog: Timer | None = None
         self._state: dict[str, Any] | None = None
         self._effects: dict[str, int] = {}
+        self._stream_source: Source | None = None
+
+    @property
+    def stream_source(self) -> Source:
+        if self._stream_source is None:
+            checkpoint = digest_checkpoint(self.entry.checkpoint)
+            self._stream_source = Source(self.step.name, call=next(_TRY_NUMBERS), checkpoint=checkpoint)
+        return self._stream_source
+
+    async def seal_stream(self, checkpoint: str | None = None, tx: Transaction | None = None) -> None:
+        """Flush the stream, because code that has been recorded never writes again."""
+        ctx = ContextInternals(self.journal.ctx)
+        if ctx.has_stream:
+            digest = digest_checkpoint(checkpoint)
+            try:
+                await ctx.backend.seal_stream(self.stream_source, digest, tx)
+            except Exception as error:
+                self.journal.gate.abort(error)
+            if digest:
+                self._stream_source = self.stream_source._replace(checkpoint=digest)
 
     @property
     def state(self) -> dict[str, Any]:
@@ -140,8 +163,9 @@ class StepTry:
         return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
 
     async def checkpoint(self, state: dict[str, Any]) -> None:
-        self._check_running("checkpoint()")
+        self.check_running("checkpoint()")
         stored, text = checkpoint_codec(ContextInternals(self.journal.ctx).max_size).encode(state)
+        await self.seal_stream(text)
         self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
         await self.journal.save(self.entry)
         self._state = stored
@@ -152,13 +176,14 @@ class StepTry:
         Raises:
             LeaseLost: Another attempt owns the run or has completed the step.
         """
-        self._check_running("record_step_in()")
+        self.check_running("record_step_in()")
         entry = self.success(value)
+        await self.seal_stream(tx=tx)
         if not await self.journal.backend.save_in(entry, tx):
             raise LeaseLost(f"Another attempt has taken over step {self.step.name!r}. Do not commit.")
         self.recorded = entry
 
-    def _check_running(self, action: str) -> None:
+    def check_running(self, action: str) -> None:
         self.check_canceled()
         if self.is_over:
             self.journal.gate.refuse(
@@ -446,6 +471,7 @@ async def _record(current: StepTry) -> Failure | None:
             )
     # The result from `record_step_in` takes precedence, unless its transaction was rolled back.
     if entry is not None and (current.recorded in (None, entry) or not await _is_committed(current)):
+        await current.seal_stream()
         await journal.save(entry)
     journal.outcomes.add(DONE)
     return None
@@ -480,6 +506,7 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
             await journal.save(current.entry._replace(seq=journal.next_seq(), due_at=due_at))
             return None
         case Cancel() | RunCanceled():
+            await current.seal_stream()
             await journal.cancel(current.entry, journal.redact(codec.truncate_error(cause)).message)
             return None
         case ContinueAsNew():
@@ -496,6 +523,8 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
             pass
     entry, result = current.failure(error, Outcome.TIMED_OUT if current.has_timed_out else Outcome.FAILED)
     journal.outcomes.add(FAILED)
+    if entry.state == FAILED:
+        await current.seal_stream()
     await journal.save(entry)
     return Failure(error, result) if entry.state == PENDING else None
 

@@ -15,6 +15,7 @@ import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select, update
 
 from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.streams import StreamEntry, join_text
 from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
@@ -32,11 +33,13 @@ from actorjobs._store.schema.tables import (
     runs,
     schedules,
     steps,
+    streams,
     waits,
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import callback_jobs
+from actorjobs._store.workflows.streams import read_segment
 from actorjobs.errors import ActorJobsError
 
 PAGE_SIZE = 200
@@ -239,7 +242,7 @@ class PrivacyStore(Repository):
         """Read the first page of rows that meet the conditions, with their texts."""
         key, names = SEARCHED_COLUMNS[kind]
         table = key.table
-        extra_names = ("job", "state", *_SOURCE_COLUMNS) if kind == "run" else ()
+        extra_names = ("job", "state", "has_stream", *_SOURCE_COLUMNS) if kind == "run" else ()
         columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *extra_names))]
         query = (
             select(*columns)
@@ -261,7 +264,25 @@ class PrivacyStore(Repository):
                 related_texts[row[run_id.name]] += self._extract_texts(
                     row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
                 )
+        for row in rows:
+            if row.get("has_stream"):
+                related_texts[row["id"]] += [
+                    ("streams.value", text) for text in self._read_stream(connection, row["id"])
+                ]
         return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
+
+    def _read_stream(self, connection: Connection, run_id: str) -> Iterator[str]:
+        """Yield a stream's values, including retracted ones, both as written and concatenated."""
+        entries: list[StreamEntry] = []
+        query = select(streams).where(streams.c.run_id == run_id).order_by(*streams.primary_key)
+        for row in self._context.fetch_all(connection, query):
+            segment = read_segment(row)
+            if isinstance(segment, Exception):
+                yield from (text for _, text in self._extract_texts(row, ["value"]))
+            else:
+                entries += segment.entries()
+        yield orjson.dumps([entry.value for entry in entries if isinstance(entry.value, str)]).decode()
+        yield orjson.dumps(list(join_text(entries).items())).decode()
 
     def _extract_texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the texts of these columns. All searched text passes through here."""

@@ -53,6 +53,7 @@ from actorjobs._store.sql.rows import (
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
 from actorjobs._store.workflows.rewind import end_sleeps, reopen_journals, rewind
+from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
@@ -339,7 +340,9 @@ class RunStore(Repository):
         rejected = changes.reopen(connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
-        rewind(connection, run_id, from_step)
+        removed = rewind(connection, run_id, from_step)
+        if from_step is not None:
+            rewind_stream(self._context, connection, row, removed)
         return self._get(connection, run_id)
 
     @writes

@@ -178,6 +178,7 @@ runs = Table(
     Column("inserted_at", UtcDateTime, nullable=False),
     # Mutable columns come last, because PostgreSQL omits the unchanged prefix of a row
     # from its write-ahead log.
+    Column("has_stream", Flag),
     Column("checkpoint", JsonText),
     Column("seq", Integer, nullable=False, server_default="1"),
     Column("failures", Integer, nullable=False, server_default="0"),
@@ -313,6 +314,21 @@ steps = Table(
     Column("at", UtcDateTime, nullable=False),
 )
 """The journals of durable runs. See `StepRecord` for the columns."""
+
+streams = Table(
+    "actorjobs_streams",
+    metadata,
+    Column("run_id", Uuid, primary_key=True),
+    Column("last_id", Integer, primary_key=True),
+    Column("seq", Integer, primary_key=True),
+    Column("generation", Integer, nullable=False),
+    Column("value", LongText, nullable=False),
+)
+"""The streams of runs, with one `Segment` per row.
+
+`seq` numbers a run's rows, and `last_id` is the ID of the last entry so far. The first row
+sets `runs.has_stream`, so that the attempts of other runs never read this table.
+"""
 
 waits = Table(
     "actorjobs_waits",

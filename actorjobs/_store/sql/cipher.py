@@ -28,6 +28,7 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_runs": ("payload", "constructor_args", "meta", "fingerprint", "checkpoint", "progress", "result"),
     "actorjobs_attempts": ("error", "log"),
     "actorjobs_steps": ("result", "error", "checkpoint"),
+    "actorjobs_streams": ("value",),
     "actorjobs_messages": ("value",),
     "actorjobs_schedules": ("envelope",),
     "actorjobs_batches": ("then_calls", "catch_calls", "finally_calls"),

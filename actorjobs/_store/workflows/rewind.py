@@ -25,6 +25,7 @@ from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs
 from actorjobs._store.sql.rows import sanitize_row
 from actorjobs._store.workflows.batches import detach_batches
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
+from actorjobs._store.workflows.streams import copy_stream
 from actorjobs._store.workflows.waits import unregister
 from actorjobs.errors import InvalidOption
 
@@ -101,8 +102,11 @@ def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
         rewind(connection, run_id, None)
 
 
-def rewind(connection: Connection, run_id: str, from_step: str | None) -> None:
+def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[str]:
     """Prepare a run's journal for a retry, optionally from an earlier step.
+
+    Returns:
+        The names of the deleted entries.
 
     Raises:
         InvalidOption: The run has no entry named `from_step`.
@@ -114,7 +118,7 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> None:
         reopen = update(steps).where(*is_entry).values({**_REOPENED, "due_at": due_at})
         connection.execute(reopen, _parameters(plan.reopened))
     if not plan.removed:
-        return
+        return set()
     connection.execute(delete(steps).where(*is_entry), _parameters([entry.name for entry in plan.removed]))
     wait_names = [entry.name for entry in plan.removed if entry.kind == StepKind.WAIT]
     if wait_names:
@@ -124,6 +128,7 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> None:
         )
         connection.execute(received.values(state=PENDING, received_by=None), _parameters(wait_names))
     _release_keys(connection, run_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
+    return {entry.name for entry in plan.removed}
 
 
 def _parameters(names: Collection[str]) -> list[dict[str, str]]:
@@ -158,7 +163,9 @@ def copy_journal(context: StoreContext, connection: Connection, from_step: str, 
     """
     plan = _plan(connection, old_id, from_step)
     removed = {entry.name for entry in plan.removed}
-    job = context.fetch_run_row(connection, replay_id)["job"]
+    replay = context.fetch_run_row(connection, replay_id)
+    job = replay["job"]
+    copy_stream(context, connection, old_id, replay, removed)
 
     def read(table: Any, *conditions: Any) -> list[dict[str, Any]]:
         rows = context.fetch_all(connection, select(table).where(*conditions).order_by(*table.primary_key))

@@ -28,7 +28,7 @@ from actorjobs.web._pages.forms import build_fields, decode_payload, parse_paylo
 from actorjobs.web._pages.messages import build_message_forms, find_awaited_messages
 from actorjobs.web._pages.run_table import AWAITING_LABELS, build_rows, summarize_payload
 from actorjobs.web._render.formatting import localize_times, plural
-from actorjobs.web._render.redaction import restore_secrets
+from actorjobs.web._render.redaction import redact_stream, restore_secrets
 from actorjobs.web._render.timeline import build_timeline, find_resumptions
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import (
@@ -226,6 +226,7 @@ async def show_run(ctx: RequestContext) -> Response:
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
+    stream = await ctx.runtime.store.streams.entries(run.id) if can_read else []
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
         "run.html",
@@ -234,6 +235,7 @@ async def show_run(ctx: RequestContext) -> Response:
         attempts=attempts,
         resumptions=resumptions,
         logs=await asyncio.to_thread(redactor.lines, await runs.logs(run.id)) if can_read else [],
+        stream=await asyncio.to_thread(redact_stream, redactor, stream),
         error=redacted.errors[-1] if redacted.errors and run.state is not RunState.SUCCEEDED else None,
         journal=await ctx.redactor.redact_journal(run, steps, messages),
         open_entries={entry.name for entry in open_entries},

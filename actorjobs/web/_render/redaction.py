@@ -12,7 +12,8 @@ import orjson
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run
-from actorjobs._runtime.redaction import JournalView, RedactorRegistry
+from actorjobs._model.streams import StreamEntry, join_text
+from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, require
@@ -22,6 +23,8 @@ from actorjobs.web._state import AppState
 
 MAX_PREVIEW_LENGTH: Final = 1000
 """The maximum length of a payload or error message in a table."""
+MAX_STREAM_LENGTH: Final = 20_000
+"""The number of characters to show from the end of each step's stream values."""
 
 
 class UserRedactor:
@@ -109,6 +112,21 @@ class UserRedactor:
         run = await self._data.run(run_id)
         await self._runtime.audit.record("reveal", f"run {run.id} of {run.job}", reason=reason, tenant=run.tenant)
         return run
+
+
+def redact_stream(redactor: Redactor, entries: Sequence[StreamEntry]) -> dict[str | None, str]:
+    """Return the text to show for each of the latest steps, without retracted values."""
+    resets = {entry.step: entry.id for entry in entries if entry.is_reset}
+    # Concatenate before redacting, because a secret can be split across tokens.
+    by_step = join_text(entry for entry in entries if entry.id > resets.get(entry.step, 0))
+    texts: dict[str | None, str] = {}
+    for step, values in list(by_step.items())[-MAX_SHOWN_RECORDS:]:
+        redacted = map(redactor.content, values)
+        text = "\n".join(
+            redactor.text(item) if isinstance(item, str) else orjson.dumps(item).decode() for item in redacted
+        )
+        texts[step] = text if len(text) <= MAX_STREAM_LENGTH else f"…{text[-MAX_STREAM_LENGTH:]}"
+    return texts
 
 
 def _strip_error(error: ErrorInfo) -> ErrorInfo:

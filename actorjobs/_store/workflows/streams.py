@@ -1,0 +1,188 @@
+"""Store the streams of runs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import orjson
+from sqlalchemy import Connection, insert, or_, select, update
+
+from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.claims import Fence
+from actorjobs._model.run import RunState
+from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntry
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.context import Repository, StoreContext, reads, update_run, writes
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import runs, streams
+from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.rows import Row
+from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.workflows.wakeups import lock_runs
+from actorjobs.errors import EncryptionKeyMissing, ResultInvalid
+
+RUNS_PER_QUERY = 50
+ROWS_PER_QUERY = 200
+
+_NEWEST = select(streams).where(streams.c.run_id == runs.c.id).order_by(streams.c.last_id.desc(), streams.c.seq.desc())
+_HEADS = select(
+    *runs.c["id", "state", "generation"],
+    *(_NEWEST.with_only_columns(column).limit(1).label(column.name) for column in streams.c["last_id", "seq"]),
+).where(among(runs.c.id))
+_ROWS = select(streams).order_by(*streams.primary_key)
+
+
+class StreamPage(NamedTuple):
+    """A run's state, the last ID in its stream at that time, and a reader's next segments."""
+
+    state: str
+    last_id: int
+    segments: Sequence[Segment]
+
+
+class StreamStore(Repository):
+    """The repository behind `store.streams`."""
+
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
+        super().__init__(context)
+        self._user_transactions = user_transactions
+
+    @writes
+    def append(
+        self, connection: Connection, items: Sequence[tuple[Fence, Sequence[Segment]]]
+    ) -> Sequence[bool | RowLocked]:
+        """Store the segments that are not stored yet, so that a call can be repeated.
+
+        Returns:
+            Whether each attempt still owns its run, or `RowLocked`.
+        """
+        return self._append(connection, items)
+
+    async def append_in(self, fence: Fence, segments: Sequence[Segment], tx: Transaction) -> bool:
+        """Store segments in the caller's transaction. See `append`."""
+        [result] = await self._user_transactions.run(
+            tx, lambda connection: self._append(connection, [(fence, segments)])
+        )
+        return result is True
+
+    def _append(
+        self, connection: Connection, items: Sequence[tuple[Fence, Sequence[Segment]]]
+    ) -> list[bool | RowLocked]:
+        locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in items}, skip_locked=True)
+        heads = self._read_heads(connection, locked)
+        results: list[bool | RowLocked] = []
+        rows: list[dict[str, Any]] = []
+        for fence, segments in items:
+            run = locked.get(fence.run_id)
+            owner = (RunState.RUNNING, fence.attempt, fence.owner)
+            is_owned = run is not None and (run["state"], run["attempt"], run["claimed_by"]) == owner
+            results.append(RowLocked() if fence.run_id in skipped else is_owned)
+            if is_owned:
+                head = heads[fence.run_id]
+                new = [segment for segment in segments if segment.seq > (head["seq"] or 0)]
+                rows += _to_rows(self._context, {**head, "job": fence.job}, new)
+        if rows:
+            connection.execute(insert(streams), rows)
+        if started := [row["run_id"] for row in rows if row["seq"] == 1]:
+            connection.execute(update(runs).where(among(runs.c.id, started)).values(has_stream=True))
+        return results
+
+    def _read_heads(self, connection: Connection, run_ids: Collection[str]) -> Mapping[str, Row]:
+        query = _HEADS.where(runs.c.namespace == self._context.namespace)
+        return {row["id"]: row for row in connection.execute(query, {"ids": list(run_ids)}).mappings()}
+
+    async def load(self, run_id: str) -> Stream:
+        """Return the stream that a run's next attempt continues."""
+        return await self._context.requests.read(lambda connection: _load(self._context, connection, run_id))
+
+    @reads
+    def entries(self, connection: Connection, run_id: str) -> list[StreamEntry]:
+        """Return the entries so far, except those that cannot be decrypted or parsed."""
+        query = _ROWS.join(runs, runs.c.id == streams.c.run_id)
+        query = query.where(runs.c.id == run_id, runs.c.namespace == self._context.namespace)
+        segments = map(read_segment, self._context.fetch_all(connection, query))
+        return [entry for segment in segments if isinstance(segment, Segment) for entry in segment.entries()]
+
+    @reads
+    def poll(self, connection: Connection, readers: Sequence[tuple[str, int]]) -> Sequence[StreamPage | Exception]:
+        """Return a page for each run ID and last read entry ID.
+
+        Readers share a row limit, so a page can be empty although its reader is behind.
+        """
+        heads = self._read_heads(connection, {run_id for run_id, _ in readers})
+        behind: dict[str, int] = {}
+        for run_id, after in readers:
+            if run_id in heads and after < (heads[run_id]["last_id"] or 0):
+                behind[run_id] = min(after, behind.get(run_id, after))
+        ranges = [(streams.c.run_id == run_id) & (streams.c.last_id > after) for run_id, after in behind.items()]
+        loaded = defaultdict[str, list[tuple[int, Segment | Exception]]](list)
+        for start in range(0, len(ranges), RUNS_PER_QUERY):
+            query = _ROWS.where(or_(*ranges[start : start + RUNS_PER_QUERY])).limit(ROWS_PER_QUERY)
+            for row in self._context.fetch_all(connection, query):
+                loaded[row["run_id"]].append((row["last_id"], read_segment(row)))
+
+        def build_page(run_id: str, after: int) -> StreamPage | Exception:
+            if run_id not in heads:
+                return self._context.not_found(run_id)
+            segments: list[Segment] = []
+            for segment in (segment for last_id, segment in loaded[run_id] if last_id > after):
+                if isinstance(segment, Exception):
+                    return segment
+                segments.append(segment)
+            return StreamPage(heads[run_id]["state"], heads[run_id]["last_id"] or 0, segments)
+
+        return [build_page(*reader) for reader in readers]
+
+
+def rewind_stream(context: StoreContext, connection: Connection, run: Row, steps: Collection[str]) -> None:
+    """Retract the values of the steps that a retry of this locked run repeats."""
+    if run["has_stream"] and steps:
+        stream = _load(context, connection, run["id"])
+        stream.rewind(steps)
+        if rows := _to_rows(context, run, stream.take()):
+            connection.execute(insert(streams), rows)
+
+
+def copy_stream(
+    context: StoreContext, connection: Connection, old_id: str, replay: Row, steps: Collection[str]
+) -> None:
+    """Give a replay the original run's values, except those of the steps that it repeats."""
+    if rows := _to_rows(context, replay, _load(context, connection, old_id).fork(steps).take()):
+        connection.execute(insert(streams), rows)
+        update_run(connection, replay, has_stream=True)
+
+
+def _load(context: StoreContext, connection: Connection, run_id: str) -> Stream:
+    query = _ROWS.add_columns(runs.c.generation.label("run_generation")).join(runs, runs.c.id == streams.c.run_id)
+    segments: list[Segment] = []
+    for row in context.fetch_all(connection, query.where(runs.c.id == run_id, runs.c.namespace == context.namespace)):
+        segment = read_segment(row)
+        if isinstance(segment, Exception):
+            raise segment
+        if row["generation"] != row["run_generation"]:
+            segment = segment._replace(records=[record._replace(branch=None) for record in segment.records], offsets=[])
+        segments.append(segment)
+    return Stream(segments)
+
+
+def _to_rows(context: StoreContext, run: Row, segments: Sequence[Segment]) -> list[dict[str, Any]]:
+    def to_row(segment: Segment) -> dict[str, Any]:
+        text = orjson.dumps([segment.records, segment.offsets], default=list).decode()
+        key = {"run_id": run["id"], "last_id": segment.last_id, "seq": segment.seq}
+        return key | {"generation": run["generation"], "value": context.cipher.encrypt(run["job"], run["id"], text)}
+
+    return list(map(to_row, segments))
+
+
+def read_segment(row: Row) -> Segment | Exception:
+    """Return the segment in a decrypted row, or the reason that it cannot be read."""
+    try:
+        check_decrypted(row["value"])
+        records, offsets = orjson.loads(row["value"])
+        return Segment(row["seq"], row["last_id"], list(map(Record._make, records)), list(map(Offset._make, offsets)))
+    except EncryptionKeyMissing as error:
+        return error
+    except (TypeError, ValueError):
+        return ResultInvalid(f"The stream of run {row['run_id']} is corrupt. Replay the run to write a new stream.")

@@ -1,0 +1,68 @@
+"""Poll the store on behalf of all stream readers in a process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from actorjobs._engine.attempt import slot_loan
+from actorjobs._engine.group_commit import GroupCommit
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import Run, RunState
+from actorjobs._model.streams import StreamEntry
+from actorjobs._store import Store
+from actorjobs._store.workflows.streams import StreamPage
+from actorjobs._worker.results import Results
+from actorjobs.errors import StoreUnavailable
+
+POLL_SECONDS = 0.05
+IDLE_POLL_SECONDS = 0.25
+IDLE_POLLS = 20
+"""The number of empty polls after which a reader slows down."""
+
+
+class StreamReader:
+    """The shared poll behind `Runs.read_stream`."""
+
+    def __init__(
+        self,
+        store: Store,
+        results: Results,
+        *,
+        get_run: Callable[[str], Awaitable[Run]],
+        check_dependencies: Callable[[Run], Awaitable[None]],
+    ) -> None:
+        self._polls = GroupCommit[tuple[str, int], StreamPage]("stream polls", store.streams.poll)
+        self._results = results
+        self._get_run = get_run
+        self._check_dependencies = check_dependencies
+
+    async def read(self, run_id: str, after: int) -> AsyncIterator[StreamEntry]:
+        """Yield the entries after an ID until the run has finished."""
+        run = await self._get_run(run_id)
+        empty_polls = 0
+        with slot_loan.get():
+            while True:
+                self._results.check_open()
+                try:
+                    page = await self._polls.put((run.id, after))
+                    if run.is_blocked and page.state == RunState.SCHEDULED and empty_polls % IDLE_POLLS == 0:
+                        run = await self._get_run(run_id)
+                        await self._check_dependencies(run)
+                except StoreUnavailable:
+                    await _next_tick(IDLE_POLL_SECONDS)
+                    continue
+                for segment in page.segments:
+                    for entry in segment.entries(after):
+                        yield entry
+                    after = segment.last_id
+                empty_polls = 0 if page.segments else empty_polls + 1
+                if after >= page.last_id:
+                    if page.state in TERMINAL:
+                        return
+                    await _next_tick(POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)
+
+
+async def _next_tick(seconds: float) -> None:
+    """Sleep until a multiple of `seconds`, so that readers wake together and share a query."""
+    await asyncio.sleep(seconds - asyncio.get_running_loop().time() % seconds)
