@@ -1205,7 +1205,8 @@ class Runs:
         Returns:
             An async iterator with one dictionary per run. Its keys are `run` (a `Run`),
             `attempts` (a list of `Attempt`), `steps` (a list of `StepRecord`), `messages`
-            (a list of `MessageRecord`) and `history` (a list of `HistoryEntry`).
+            (a list of `MessageRecord`), `history` (a list of `HistoryEntry`), `logs` (a
+            list of `LogLine`) and `stream` (a list of `StreamEntry`).
 
         Raises:
             InvalidOption: A criterion is unknown or invalid.

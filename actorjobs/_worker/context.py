@@ -182,8 +182,7 @@ class StoreBackend:
         return self.stream
 
     async def write_stream(self, source: Source, text: str) -> None:
-        self.open_stream().write(source, text)
-        await asyncio.sleep(0)  # A handler that awaits nothing else would starve the flush.
+        await self.open_stream().write(source, text)
 
     async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
         await self.open_stream().seal(source, checkpoint, tx)

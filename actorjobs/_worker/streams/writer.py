@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
 from typing import TypeAlias
 
@@ -18,7 +19,7 @@ from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Segment, Source, Stream, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
-from actorjobs.errors import InvalidOption, LeaseLost, StoreUnavailable
+from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost, StoreUnavailable
 
 FLUSH_SECONDS = 0.05
 RETRY_SECONDS = 1.0
@@ -38,6 +39,7 @@ class StreamWriter:
         self._in_flight: asyncio.Future[bool] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._load_error: StoreUnavailable | None = None
+        self._is_new = not attempt.claim.has_stream
         self._is_lost = False
         self._is_closed = False
         self._is_completed = False
@@ -51,7 +53,7 @@ class StreamWriter:
             self._load_error = error
             raise
 
-    def write(self, source: Source, text: str) -> None:
+    async def write(self, source: Source, text: str) -> None:
         if self._is_closed or self._attempt.is_finished or self._attempt.is_completing:
             raise InvalidOption(
                 "write_stream() was called after complete_in() or after the handler had ended, so readers would miss "
@@ -60,6 +62,13 @@ class StreamWriter:
         self._stream.write(source, text)
         if self._timer is None:
             self._start_timer()
+        if self._is_new and not self._store.has_one_writer:
+            # The first flush updates the run, which would conflict with a snapshot that the handler takes for
+            # `complete_in` in the meantime.
+            self._is_new = False
+            with suppress(ActorJobsError):  # The next flush tries again.
+                await self._flush()
+        await asyncio.sleep(0)  # A handler that awaits nothing else would starve the timer.
 
     async def seal(self, source: Source, checkpoint: str, tx: Transaction | None) -> None:
         self._stream.seal(source, checkpoint)
