@@ -81,6 +81,7 @@ nav:
           - docs/jobs/retries.md
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md
+          - docs/jobs/streams.md
           - docs/jobs/logs.md
           - docs/jobs/large-payloads.md
           - docs/jobs/actors.md

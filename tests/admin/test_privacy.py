@@ -300,6 +300,7 @@ def test_task_arguments_are_searched_as_fields() -> None:
 def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
     searched = {(key.table, name) for key, names in privacy.SEARCHED_COLUMNS.values() for name in names}
     searched |= {(table, name) for table, names in privacy.RUN_DETAIL_COLUMNS.items() for name in names}
+    searched.add((metadata.tables["actorjobs_streams"], "value"))  # It is decoded before it is searched.
     others: dict[str, set[str]] = {}
     for table in metadata.sorted_tables:
         texts = {

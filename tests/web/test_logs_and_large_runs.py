@@ -19,9 +19,18 @@ async def convert(ctx: aj.JobContext, text: str, password: str = SECRET) -> str:
     return password
 
 
+@aj.job("docs:summarize", retry_delay=0)
+async def summarize(ctx: aj.JobContext, password: str = SECRET) -> None:
+    if ctx.attempt == 1:
+        await ctx.write_stream("retracted")
+        raise ConnectionError
+    for value in ("summary of ", MARKUP, " ", password[:3], {"api_key": "streamed-key"}, password[3:]):
+        await ctx.write_stream(value)
+
+
 @pytest.fixture
 async def shop(runs_url: str) -> AsyncGenerator[Shop]:
-    runtime = aj.Runtime(store=runs_url, jobs=[convert])
+    runtime = aj.Runtime(store=runs_url, jobs=[convert, summarize])
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(runtime, authorize=Tokens(TOKENS)))
     async with runtime:
@@ -46,6 +55,16 @@ async def test_logs_need_the_payloads_permission_and_the_tenant(shop: Shop) -> N
     assert "converting" not in await shop.text(f"/runs/{run.id}")
     shop.as_user("cat")
     await shop.text(path, 404)
+
+
+async def test_stream_is_redacted_and_needs_the_payloads_permission(shop: Shop) -> None:
+    run = await summarize.dispatch()
+    await run.result(100)
+    page = await shop.text(f"/runs/{run.id}")
+    assert "summary of &lt;script&gt;" in page
+    assert [text for text in (SECRET[3:], "streamed-key", ">retracted") if text in page] == []
+    shop.as_user("bob")
+    assert "summary of" not in await shop.text(f"/runs/{run.id}")
 
 
 async def test_large_payload_is_accepted_but_not_listed(shop: Shop) -> None:

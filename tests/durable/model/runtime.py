@@ -30,6 +30,7 @@ from tests.durable.model.programs import (
     walk,
 )
 from tests.durable.model.simulation import Interruption
+from tests.support.streams import apply_resets
 
 TICK_SECONDS = 5
 MAX_TICKS = 500
@@ -48,6 +49,8 @@ def sync_handler(ctx: aj.DurableContext[Trial]) -> list[Any]:
 class _AsyncOperations(AsyncOperations):
     async def work(self, step: Step) -> str:
         trial: Any = self.ctx.app
+        for value in (step.name, self.ctx.step_failures):
+            await self.ctx.write_stream(value)
         if step.dispatches:
             await self.ctx.dispatch(child, step.name)
         if trial.perform(step, self.ctx):
@@ -62,6 +65,8 @@ class _SyncOperations:
 
     def _work(self, step: Step) -> str:
         ctx = self._ctx
+        for value in (step.name, ctx.step_failures):
+            ctx.write_stream_sync(value)
         if step.dispatches:
             ctx.dispatch_sync(child, step.name)
         if ctx.app.perform(step, ctx):
@@ -104,10 +109,12 @@ class Trial:
         self._loop = asyncio.get_running_loop()
         self._reached = self._loop.create_future()
         self._effects = Counter[str]()
+        self._streamed: dict[str, list[Any]] = {}
         self._unsent = {node.name: node for node in walk(program) if isinstance(node, Wait) and node.delay is not None}
 
     def perform(self, step: Step, ctx: aj.DurableContext[Any]) -> bool:
         """Count a try's effect, and return `True` if it must wait for the interruption."""
+        self._streamed[step.name] = [step.name, ctx.step_failures]
         if ctx.step_failures >= step.failures:
             self._effects[step.name] += 1
         return self._pass_point()
@@ -181,6 +188,9 @@ class Trial:
         assert not reference.canceled_again, self
         assert self._effects.keys() == reference.effects, self
         assert all(times <= 1 + (name in cut_off) for name, times in self._effects.items()), (self, self._effects)
+        shown = apply_resets([entry async for entry in runtime.runs.read_stream(run_id)])
+        streamed = {step: [entry.value for entry in shown if entry.step == step] for step in self._streamed}
+        assert streamed == self._streamed, self
         runs = await runtime.runs.list(job=child.name, limit=1000)
         children = [run.payload["name"] for run in runs if run.parent == run_id]
         assert sorted(name for name in children if name not in canceled) == sorted(reference.children), self
