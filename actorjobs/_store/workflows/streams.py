@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, insert, or_, select, update
+from sqlalchemy import Connection, desc, insert, or_, select, update
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.claims import Fence
@@ -26,11 +26,12 @@ from actorjobs.errors import EncryptionKeyMissing, ResultInvalid
 RUNS_PER_QUERY = 50
 ROWS_PER_QUERY = 200
 
-_NEWEST = select(streams).where(streams.c.run_id == runs.c.id).order_by(streams.c.last_id.desc(), streams.c.seq.desc())
-_HEADS = select(
-    *runs.c["id", "state", "generation"],
-    *(_NEWEST.with_only_columns(column).limit(1).label(column.name) for column in streams.c["last_id", "seq"]),
-).where(among(runs.c.id))
+_NEWEST = select(streams).where(streams.c.run_id == runs.c.id).order_by(*map(desc, streams.primary_key))
+_RUNS = select(*runs.c["id", "state", "generation"]).where(among(runs.c.id))
+_HEADS = {
+    name: _RUNS.add_columns(_NEWEST.with_only_columns(streams.c[name]).limit(1).label(name))
+    for name in ("last_id", "seq")
+}
 _ROWS = select(streams).order_by(*streams.primary_key)
 
 
@@ -71,7 +72,7 @@ class StreamStore(Repository):
         self, connection: Connection, items: Sequence[tuple[Fence, Sequence[Segment]]]
     ) -> list[bool | RowLocked]:
         locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in items}, skip_locked=True)
-        heads = self._read_heads(connection, locked)
+        heads = self._read_heads(connection, "seq", locked)
         results: list[bool | RowLocked] = []
         rows: list[dict[str, Any]] = []
         for fence, segments in items:
@@ -89,8 +90,9 @@ class StreamStore(Repository):
             connection.execute(update(runs).where(among(runs.c.id, started)).values(has_stream=True))
         return results
 
-    def _read_heads(self, connection: Connection, run_ids: Collection[str]) -> Mapping[str, Row]:
-        query = _HEADS.where(runs.c.namespace == self._context.namespace)
+    def _read_heads(self, connection: Connection, column: str, run_ids: Collection[str]) -> Mapping[str, Row]:
+        """Return each run with one column of the newest row in its stream."""
+        query = _HEADS[column].where(runs.c.namespace == self._context.namespace)
         return {row["id"]: row for row in connection.execute(query, {"ids": list(run_ids)}).mappings()}
 
     async def load(self, run_id: str) -> Stream:
@@ -111,7 +113,7 @@ class StreamStore(Repository):
 
         Readers share a row limit, so a page can be empty although its reader is behind.
         """
-        heads = self._read_heads(connection, {run_id for run_id, _ in readers})
+        heads = self._read_heads(connection, "last_id", {run_id for run_id, _ in readers})
         behind: dict[str, int] = {}
         for run_id, after in readers:
             if run_id in heads and after < (heads[run_id]["last_id"] or 0):
