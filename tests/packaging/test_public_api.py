@@ -135,7 +135,7 @@ def test_job_context_offers_only_what_handlers_may_use() -> None:
     expected = """
         actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync complete_in deadline dispatch
         dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync queue
-        run_id state tenant trace_id traceparent
+        run_id state tenant trace_id traceparent write_stream write_stream_sync
     """
     assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
 

@@ -144,6 +144,7 @@ async def fill() -> None:
 @aj.job("ids:wait")
 async def wait(ctx: aj.DurableContext) -> None:
     await ctx.wait_for(await ctx.dispatch("child", double.envelope(1)))
+    await ctx.write_stream("waiting")
     await ctx.wait_for("never", int)
 
 
