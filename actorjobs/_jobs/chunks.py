@@ -84,6 +84,9 @@ class ChunkContext(JobContext[C]):
     async def progress(self, fraction: float, message: str | None = None) -> None:
         _reject("progress()")
 
+    async def write_stream(self, value: Any) -> None:
+        _reject("write_stream()")
+
 
 def _reject(name: str) -> NoReturn:
     raise InvalidOption(f"ctx.{name} belongs to one run, but this handler performs a chunk. Use ctx.chunk[i].{name}.")

@@ -69,6 +69,7 @@ class Claim(AttemptCounters):
     claimed_at: datetime
     partition_key: str = ""
     replay_of: str | None = None
+    has_stream: bool | None = None
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 

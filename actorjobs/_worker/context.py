@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,12 +25,13 @@ from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
+from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
-from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
+from actorjobs._worker.streams.writer import StreamWriter
 from actorjobs.errors import ActorJobsError, LeaseLost, TransactionRolledBack
 
 logger = logging.getLogger("actorjobs.worker")
@@ -68,7 +70,10 @@ class ContextBuilder:
             definition=definition,
             loop=self._loop,
             save_update=self._save_update,
+            journal_writer=self._journal_writer,
         )
+        if claim.has_stream:
+            await backend.open_stream().load()
         sink = None
         if self._keep_logs is not None:
             log = AttemptLog()
@@ -93,6 +98,7 @@ class ContextBuilder:
             _actor=attempt.slot.actor,
             _max_size=definition.max_size,
             _log_sink=sink,
+            _has_stream=bool(claim.has_stream),
         )
         if isinstance(ctx, DurableContext):
             self._add_journal(ctx, attempt, definition)
@@ -159,15 +165,28 @@ async def _encode_log(
         return None
 
 
-@frozen
+@dataclass(slots=True, kw_only=True)
 class StoreBackend:
-    """The backend for an attempt's fenced writes: progress and checkpoints."""
+    """The backend for an attempt's fenced writes: progress, checkpoints, and its stream."""
 
     services: Services
     attempt: RunningAttempt
     definition: Definition
     loop: asyncio.AbstractEventLoop
     save_update: Callable[[ProgressUpdate], Awaitable[bool]]
+    journal_writer: JournalWriter
+    stream: StreamWriter | None = None
+
+    def open_stream(self) -> StreamWriter:
+        if self.stream is None:
+            self.stream = StreamWriter(self.attempt, self.services.store, self.journal_writer.streams.put)
+        return self.stream
+
+    async def write_stream(self, source: Source, text: str) -> None:
+        await self.open_stream().write(source, text)
+
+    async def seal_stream(self, source: Source, checkpoint: str = "", tx: Transaction | None = None) -> None:
+        await self.open_stream().seal(source, checkpoint, tx)
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
         await self._save(
@@ -215,6 +234,9 @@ async def complete_attempts(
 
     settlements: list[Settlement] = []
     for attempt, success in zip(attempts, successes, strict=True):
+        backend = ContextInternals(attempt.ctx).backend
+        if isinstance(backend, StoreBackend) and backend.stream is not None:
+            await backend.stream.complete_in(tx)
         attempt.complete(partial(confirm, attempt.claim.run_id, success))
         settlements.append(await attempt.settlement(success))
     for run_id, state in zip(run_ids, await store.attempts.settle_in(settlements, tx), strict=True):

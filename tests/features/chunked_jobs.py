@@ -32,6 +32,9 @@ def process(items: list[Item], ctx: aj.JobContext) -> list[Receipt | Exception]:
         ctx.log.info("shared %s", [item.pin for item in items])
         for item, member in zip(items, ctx.chunk, strict=True):
             member.log.info("own %d", item.n)
+    if "stream" in actions:
+        for item, member in zip(items, ctx.chunk, strict=True):
+            member.write_stream_sync(item.n)
     if "raise" in actions:
         raise ValueError(f"rejected {[(item.region, item.pin) for item in items]}")
     if "fail" in actions:

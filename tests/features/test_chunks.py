@@ -253,6 +253,15 @@ async def test_logs_are_redacted_with_the_secrets_of_all_members(sqlite_url: str
             assert own.message == f"own {n}"
 
 
+@pytest.mark.parametrize("job", [in_thread, in_child], ids=lambda job: job.name)
+async def test_each_run_has_its_own_stream_across_retries(sqlite_url: str, job: Any) -> None:
+    items = [Item(n=n, action=action) for n, action in enumerate(("stream", "stream", "raise"))]
+    async with JobHarness(job, store=sqlite_url) as harness:
+        handles = await harness.runtime.dispatch_many(job.envelopes(items))
+        await finish(harness, handles)
+        assert [[entry.value async for entry in handle.read_stream()] for handle in handles] == [[0], [1], [2]]
+
+
 @both_processes
 async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any) -> None:
     seen: list[Any] = []
@@ -269,6 +278,7 @@ async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any) -> None
 
 async def test_complete_in_counts_only_after_its_commit(every_url: str) -> None:
     async def insert(items: list[Item], ctx: aj.JobContext) -> list[int]:
+        await ctx.chunk[-1].write_stream("inserting")
         async with runtime.store.engine.connect() as connection:
             await ctx.complete_in(connection, [item.n for item in items])
             if not any(item.action for item in items):
@@ -280,6 +290,7 @@ async def test_complete_in_counts_only_after_its_commit(every_url: str) -> None:
         for action, results in (("", [0, 1, 2, 3]), ("roll back", [0, None, 2, 3])):
             handles = await runtime.dispatch_many(job.envelopes(make_items(second=action)))
             assert [(await runtime.runs.wait(handle.id, 60)).result for handle in handles] == results
+            assert [entry.value async for entry in handles[-1].read_stream()] == ["inserting"]
 
 
 async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ PUBLIC_API = {
         ContinueAsNew Custom DispatchNext DuplicateJob DuplicateRun DurableContext DurableJob EncryptionKeyMissing
         Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
         JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
-        Chunk LogLine
+        Chunk LogLine StreamEntry StreamFull
         Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
         RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
         RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
@@ -41,7 +41,7 @@ PUBLIC_API = {
         IgnoredCancellation InvalidOption LeaseLost NoRuntime NotDurable PayloadInvalid PolicyDenied ProcessDied
         RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunCanceled RunFailed RunNotFound
         RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreRequired StoreUnavailable
-        TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
+        StreamFull TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
     """,
     "actorjobs.events": "Event emit listener record",
     "actorjobs.integrations": "",
@@ -134,9 +134,10 @@ def test_the_exported_names_are_pinned(module: str) -> None:
 
 def test_job_context_offers_only_what_handlers_may_use() -> None:
     expected = """
-        actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync complete_in deadline dispatch
+        actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync chunk
+        complete_in deadline dispatch
         dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync queue
-        run_id state tenant trace_id traceparent
+        run_id state tenant trace_id traceparent write_stream write_stream_sync
     """
     assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
 
