@@ -103,6 +103,7 @@ nav:
           - docs/integrations/flask.md
           - docs/integrations/orms.md
           - docs/integrations/alembic.md
+          - docs/integrations/pydantic-ai.md
       - Recipes:
           - docs/recipes/email.md
           - docs/recipes/webhooks.md

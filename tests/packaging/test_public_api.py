@@ -58,6 +58,7 @@ PUBLIC_API = {
     "actorjobs.integrations.dramatiq": "call_actor",
     "actorjobs.integrations.fastapi": "Dependencies TenantMiddleware TraceMiddleware lifespan within_tenant",
     "actorjobs.integrations.flask": "ActorJobs",
+    "actorjobs.integrations.pydantic_ai": "Durability run_sync",
     "actorjobs.integrations.sentry": "SentryObserver",
     "actorjobs.integrations.starlette": "Opened Resolve TenantMiddleware TraceMiddleware lifespan",
     "actorjobs.telemetry": "",

@@ -43,6 +43,8 @@ class Branch:
     path: str = ""
     owner: object = None
     """The only task or thread that may run the branch's operations."""
+    is_borrowed: bool = False
+    """Whether a library's task is standing in for the owner."""
     has_seen_cancel: bool = False
     is_resuming: bool = False
     """Whether the branch has only replayed, so its next step may have been cut off."""

@@ -193,7 +193,7 @@ class DurableContext(JobContext[C]):
         return Step(name, kind, function, args, kwargs, returns)
 
     def _expect_await(self, name: str) -> AwaitGuard:
-        if not self._journal.is_async:
+        if not self._journal.can_await:
             self._journal.gate.refuse(
                 f"{name!r} would be skipped, because a def handler cannot await it. "
                 "Call the method that ends in _sync, such as ctx.step_sync() or ctx.sleep_sync()."

@@ -26,7 +26,7 @@ class Gate:
     """
 
     def __init__(self, ctx: JobContext[Any], backend: JournalBackend, on_close: Callable[[], None]) -> None:
-        self._ctx = ctx
+        self.ctx = ctx
         self._backend = backend
         self._on_close = on_close
         self._running_steps = 0
@@ -51,7 +51,7 @@ class Gate:
     @property
     def is_interrupted(self) -> bool:
         """Whether running steps must stop too. After a fault, they may finish."""
-        return self._ctx.cancel_reason is not None or self.result is not None or self.is_finished
+        return self.ctx.cancel_reason is not None or self.result is not None or self.is_finished
 
     def check(self) -> None:
         """Raise an exception that unwinds the handler, unless the gate is open."""
@@ -72,7 +72,7 @@ class Gate:
             self._has_raised = True
             raise self.fault from None
         if asyncio._get_running_loop() is None:
-            raise AttemptCanceled(self._ctx.cancel_reason or CancelReason.SUSPENDED)
+            raise AttemptCanceled(self.ctx.cancel_reason or CancelReason.SUSPENDED)
         raise asyncio.CancelledError
 
     def refuse(self, message: str) -> NoReturn:

@@ -273,6 +273,10 @@ class Journal:
             case _:
                 return raised
 
+    def forbid_retry(self, error: BaseException) -> None:
+        """Dead-letter the run if the handler does not catch this error."""
+        self._handled[id(error)] = error
+
     def _is_compensated(self, error: BaseException | None) -> bool:
         """Return `True` if an operation has reacted to this error, or to one that it wraps."""
         seen: set[int] = set()
@@ -330,6 +334,11 @@ class Journal:
     @property
     def is_async(self) -> bool:
         return self.options.definition is None or self.options.definition.is_async
+
+    @property
+    def can_await(self) -> bool:
+        """Whether the caller is an `async def` handler, or a branch of a `def` handler."""
+        return self.is_async or (isinstance(branch := effect_scope.get(), Branch) and branch.parent is not None)
 
     @property
     def has_busy_threads(self) -> bool:
