@@ -218,7 +218,9 @@ async def test_retried_request_resets_its_part_of_the_stream(sqlite_url: str, ki
             if event.event_kind == "part_start":
                 await aj.current_context().write_stream(event.part.content)
 
-    agent = Agent(FunctionModel(stream_function=stream), name="a", capabilities=[Durability(event_stream_handler=write)])
+    agent = Agent(
+        FunctionModel(stream_function=stream), name="a", capabilities=[Durability(event_stream_handler=write)]
+    )
     job = define(build_handler(agent, "go", kind))
     async with JobHarness(job, store=sqlite_url) as harness:
         handle = await job.dispatch()
