@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from uuid import uuid4
 
@@ -61,7 +62,9 @@ EXPECTED_OUTPUT = {
 
 
 def test_every_example_is_tested() -> None:
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(EXPECTED_OUTPUT) | WEB | PUBLISHERS
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(EXPECTED_OUTPUT) | WEB | PUBLISHERS | {
+        "semantic_search"
+    }
 
 
 def run_python(command: list[str], directory: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -109,6 +112,19 @@ def servers(postgres_url: str, rabbitmq_server: str) -> Iterator[dict[str, str]]
 @pytest.mark.parametrize("name", sorted(EXPECTED_OUTPUT))
 def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str, str], tmp_path: Path) -> None:
     assert_expected_output(name, run_python([str(EXAMPLES / f"{name}.py")], tmp_path, **servers))
+
+
+@pytest.mark.long
+@pytest.mark.skipif(find_spec("onnxruntime") is None, reason="ONNX Runtime is not available on every platform")
+def test_semantic_search_ranks_by_meaning(tmp_path: Path) -> None:
+    query = "How do I get my money back?"
+    texts = {f"tea{number}": "Steep green tea for two minutes. " * number for number in range(70)}
+    texts |= {"refunds": "We refund returned purchases within a week.", "same": query}
+    for name, text in texts.items():
+        (tmp_path / f"{name}.txt").write_text(text, encoding="utf-8")
+    result = run_python([str(EXAMPLES / "semantic_search.py"), ".", query], tmp_path)
+    assert result.returncode == 0, result.stderr
+    assert re.match(r"1\.00 same.txt\n0\.\d\d refunds.txt\n", result.stdout), result.stdout
 
 
 @pytest.mark.long
