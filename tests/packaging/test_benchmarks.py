@@ -308,9 +308,13 @@ def test_presets_cover_stores_and_brokers() -> None:
         (store, broker) for store in ("sqlite", POSTGRESQL, "mariadb") for broker in (None, RABBITMQ)
     }
     assert len(actorjobs_systems(2)) == len(actorjobs_systems(1))
-    assert {system.environment for system in all_peers()} | {*COMMANDS, "dbos", "temporal", "huey"} - {
-        "actorjobs"
-    } == set(ENVIRONMENTS)
+    assert {system.environment for system in all_peers()} | {
+        *COMMANDS,
+        "dbos",
+        "temporal",
+        "huey",
+        "celery-batches",
+    } - {"actorjobs"} == set(ENVIRONMENTS)
     references = {system.reference for system in all_peers()}
     assert references == {system.name for system in reference_systems()}
 
