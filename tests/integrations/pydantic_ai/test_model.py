@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter
+from itertools import pairwise
 from random import Random
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 import actorjobs as aj
 from tests.durable.effects import define, done
 from tests.integrations.pydantic_ai.scripted import build_agent, decide, questions
-from tests.support.waiting import becomes
+from tests.support.waiting import becomes, until
 
 
 def predict(turns: list[list[str]], denied: set[str]) -> tuple[str, set[str]]:
@@ -42,6 +43,8 @@ async def test_interruptions_repeat_no_recorded_call(
     denied = {item for item in refunds if random.random() < 0.3}
     output, effects = predict(turns, denied)
     faults = {name: random.choice(["fail", "stop", "hang"]) for name in sorted(effects) if random.random() < 0.4}
+    # Parallel calls finish in reverse order, but they are replayed in the order of the calls.
+    follows = {item: other for turn in turns for item, other in pairwise(turn) if other not in refunds}
     must_stop = asyncio.Event()
     steps: dict[str, str] = {}
     expected = Counter(effects)
@@ -56,6 +59,8 @@ async def test_interruptions_repeat_no_recorded_call(
             expected[name] += 1
             raise OSError("down")
         started.append(name)
+        if name in follows:
+            await until(lambda: must_stop.is_set() or f"result {follows[name].upper()}" in done)
         if fault is not None:
             must_stop.set()
         if fault == "hang" and not grace:
