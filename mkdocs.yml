@@ -91,6 +91,7 @@ nav:
           - docs/jobs/middleware.md
           - docs/jobs/cron.md
           - docs/jobs/limits.md
+          - docs/jobs/ordering.md
           - docs/jobs/workflows.md
           - docs/jobs/durable-steps.md
           - docs/jobs/durable-messages.md

@@ -17,7 +17,7 @@ from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.middleware import CallNext, DispatchNext
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.limits import Breaker, Concurrency, Limit, Rate, Rule, check_setting
+from actorjobs._jobs.options.limits import Breaker, Concurrency, Limit, Ordered, Rate, Rule, check_setting
 from actorjobs._jobs.options.queue import Actor, Queue, check_concurrency
 from actorjobs._jobs.options.spec import (
     DEFAULT_PRIORITY,
@@ -56,6 +56,7 @@ __all__ = [
     "JobRef",
     "Limit",
     "Options",
+    "Ordered",
     "Partitions",
     "PayloadJob",
     "Process",

@@ -26,7 +26,7 @@ import orjson
 
 from actorjobs._codec import encode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH, By, Limit, Rule, field_names, limit_to_rule
+from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH, By, Limit, Ordered, Rule, field_names, limit_to_rule
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.run import Envelope
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -44,6 +44,10 @@ RESUMED: Final = "\x01"
 Resuming after a sleep does not count as a start, so rate limits do not apply. The
 suffix replaces the limit keys that have only a rate limit.
 """
+ORDERED: Final = "\x02"
+"""The part of a partition key that follows the key of an `Ordered` limit."""
+PARKED: Final = "~"
+"""The prefix that moves the partition of a blocked, ordered run past all priorities."""
 UNKNOWN: Final = "?"
 """The fallback value when a `by=` function fails in a worker.
 
@@ -64,7 +68,15 @@ class _KeySpec:
 @lru_cache(65536)
 def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
     """Return the limit keys in a partition key."""
-    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key != RESUMED)
+    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key not in (RESUMED, ORDERED))
+
+
+def parse_order_key(partition_key: str) -> str | None:
+    """Return the `Ordered` key, `""` if its value is `None`, or `None` if there is none."""
+    if ORDERED not in partition_key:
+        return None
+    key = partition_key.partition(SEPARATOR + ORDERED)[0].rpartition(SEPARATOR)[2]
+    return "" if key == f"{limit_name(key)}=" else key
 
 
 @lru_cache(65536)
@@ -135,6 +147,44 @@ class Partitions:
         )
         self.has_any = bool(self.partitioned_queues)
         """Whether any job or queue has limits or fair queueing."""
+        self.job_names = jobs.keys()
+        self.ordered_jobs = {
+            name: limit.key or f"job={job.name}" for name, job in jobs.items() if (limit := _find_ordered(job.limits))
+        }
+        """The name of each ordered job's key."""
+        self.ordered_queues = {
+            name: limit.key or f"queue={name}"
+            for name, queue in queues.items()
+            if (limit := _find_ordered(queue.limits))
+        }
+        self.queues_with_order = {*self.ordered_queues, *(jobs[name].queue for name in self.ordered_jobs)}
+        self.has_order = bool(self.queues_with_order)
+        self._check_orders()
+
+    def _check_orders(self) -> None:
+        """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
+        is_hidden = dict.fromkeys(self.ordered_queues.values(), False)
+        for job in self._jobs.values():
+            name = self.order_name(job.name, job.queue, strict=True)
+            limit = name and (_find_ordered(job.limits) or _find_ordered(self._queues[job.queue].limits))
+            is_secret = bool(limit and limit.fields & job.hidden_fields)
+            if name and is_hidden.setdefault(name, is_secret) != is_secret:
+                raise InvalidOption(
+                    f"Expected the Ordered key {name!r} to be secret everywhere or nowhere, but job {job.name!r} "
+                    "differs. Mark the field as secret in all of the jobs, and declare Ordered on jobs, not on a queue."
+                )
+
+    def order_name(self, job: str, queue: str, *, strict: bool = False) -> str | None:
+        """Return the name of the `Ordered` key for a job's runs in a queue, if any.
+
+        Raises:
+            InvalidOption: Both are ordered, and `strict` is true.
+        """
+        if strict and job in self.ordered_jobs and queue in self.ordered_queues:
+            raise InvalidOption(
+                f"Expected at most one Ordered, got one on job {job!r} and one on queue {queue!r}. Remove one of them."
+            )
+        return self.ordered_jobs.get(job) or self.ordered_queues.get(queue)
 
     def _check_fields(self, queue: str, referenced: set[str]) -> None:
         """Raise `InvalidOption` if none of the queue's jobs has a referenced field."""
@@ -225,6 +275,9 @@ class Partitions:
         }
         for queue in filter(self.is_fair, self._queues):
             parts.setdefault(f"queue {queue}", []).append("=")
+        for kind, names in (("job", self.ordered_jobs), ("queue", self.ordered_queues)):
+            for owner, name in names.items():
+                parts[f"{kind} {owner}"] += [name, ORDERED]
         return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
 
     def is_partitioned(self, queue: str) -> bool:
@@ -273,15 +326,24 @@ class Partitions:
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
-        keys += [self._format_key(key, run, strict) for key in self._declared_keys(run.job, run.queue)]
+        order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
+        order_key = None
+        for spec in self._declared_keys(run.job, run.queue):
+            keys.append(self._format_key(spec, run, strict))
+            if spec.name == order_name:
+                order_key = keys[-1]
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
         fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
+        if order_key is not None:
+            keys.insert(keys.index(order_key) + 1, ORDERED)
         if resumed:
             keys = [*(key for key in keys if not self._is_rate_only(key)), RESUMED]
         partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
-        if len(partition_key) > MAX_PARTITION_KEY_LENGTH:
-            short = (f"{limit_name(key)}={digest_value(key)}" if "=" in key else key for key in keys)
+        if len(partition_key) > MAX_PARTITION_KEY_LENGTH - len(PARKED):
+            short = (
+                f"{limit_name(key)}={digest_value(key)}" if "=" in key and key != order_key else key for key in keys
+            )
             partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *short])
         return partition_key
 
@@ -309,6 +371,8 @@ class Partitions:
             keys = [key for key in keys if not self._is_rate_only(key)]
         has_fairness_key = partition_key.partition(SEPARATOR)[0][1:2] == "="
         if has_fairness_key != self.is_fair(queue):
+            return False
+        if (ORDERED in partition_key) != (self.order_name(job, queue) is not None):
             return False
         return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
@@ -354,6 +418,10 @@ class Partitions:
             if isinstance(error, ActorJobsError):
                 raise
             raise InvalidOption(f"Could not compute a limit key for {run.job}: {name}() {reason}.") from None
+
+
+def _find_ordered(limits: Iterable[Limit]) -> Ordered | None:
+    return next((limit for limit in limits if isinstance(limit, Ordered)), None)
 
 
 def _strip_value(key: str) -> str:

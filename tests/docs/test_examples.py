@@ -25,6 +25,7 @@ PUBLISHERS = {"producer", "publish_pika"}
 """Examples that need a worker, which test_publishers.py covers."""
 
 EXPECTED_OUTPUT = {
+    "account_events": ("ada: [100, 70, 0]", "alan: [50, 30]"),
     "welcome_mail": ("sent: succeeded", "rejected before dispatch: payload.title", "without a mailer: Run"),
     "reports_generate": (
         "generated: pdf:16",

@@ -21,7 +21,7 @@ PUBLIC_API = {
         Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
         JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
         LogLine
-        Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
+        Ordered Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
         RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
         RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
         StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced TransactionRolledBack

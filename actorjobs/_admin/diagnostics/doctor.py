@@ -271,7 +271,11 @@ def _check_queue(
     now = snapshot.now
     # The status "canceling" would hide the obstacles that keep a run from compensating.
     statuses = {run.id: get_status(replace(run, cancel_requested_at=None), snapshot) for run in waiting}
-    limits = Counter(snapshot.exhausted_limits(run)[0].key for run in waiting if statuses[run.id] == LIMITED)
+    limits = Counter(
+        snapshot.heads[run.id].order_key if run.id in snapshot.heads else snapshot.exhausted_limits(run)[0].key
+        for run in waiting
+        if statuses[run.id] == LIMITED
+    )
     due = [run.available_at for run in waiting if run.available_at <= now and statuses[run.id] not in STOPPED]
     age = format_duration(now - waiting[0].inserted_at)
     message = f"{queue.waiting} waiting, {queue.running} running; the oldest was dispatched {age} ago"

@@ -18,6 +18,7 @@ from actorjobs._model.journal import MessageRecord, MessageState, StepKind, Step
 from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store import Store
+from actorjobs._store.limits.ordering import Head
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
@@ -65,7 +66,8 @@ class Explanation:
     - `unknown job` or `newer version`: No worker supports its job or its payload
       version.
     - `unavailable`: The workers cannot currently run its job or consume its queue.
-    - `limited`: One of its limits has been reached.
+    - `limited`: One of its limits has been reached, or a run with the same `Ordered`
+      key is ahead of it.
     - `poison candidate`: Its worker has been lost repeatedly while running it.
     - `busy`: All slots of its queue are in use.
     - `queued`: Nothing prevents it from starting.
@@ -94,6 +96,8 @@ class RunSnapshot:
     queues: Mapping[str, QueueInfo] = field(default_factory=dict[str, QueueInfo])
     limits: Mapping[str, LimitUsage] = field(default_factory=dict[str, LimitUsage])
     """The exhausted limits of the runs, by limit key."""
+    heads: Mapping[str, Head] = field(default_factory=dict[str, Head])
+    """The first run of each ordered run's key, by the ID of the run that waits for it."""
     journals: Mapping[str, Sequence[StepRecord]] = field(default_factory=dict[str, Sequence[StepRecord]])
     """The journals of the suspended runs and of the explained run, by run ID."""
     rejected: Sequence[MessageRecord] = ()
@@ -136,6 +140,7 @@ async def load_snapshot(store: Store, runs: Sequence[Run]) -> RunSnapshot:
         workers=await load_workers(store, now),
         queues={queue.name: queue for queue in await store.queues.list(count_waiting=False)},
         limits={limit.key: limit for limit in await store.limits.exhausted(keys)} if keys else {},
+        heads=await store.limits.heads([run.id for run in runs if run.state in WAITING]) if keys else {},
         journals=await _load_journals(store, [run for run in runs if run.state is RunState.SCHEDULED]),
     )
 
@@ -210,6 +215,10 @@ async def load_details(
         del failed[run.id]
     if may_see is not None:
         failed = {}
+        if (head := snapshot.heads.get(run.id)) is not None:
+            [first] = await store.runs.get_each([head.id])
+            if not (isinstance(first, Run) and await may_see(first)):
+                snapshot = replace(snapshot, heads={run.id: head._replace(id=HIDDEN)})
         running = [other for other in running if await may_see(other)]
         longest = longest if longest is not None and await may_see(longest) else None
         upstream = await store.runs.get_each(
@@ -499,6 +508,10 @@ def find_claim_obstacles(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str,
 def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     """Yield the run's exhausted limits, their holders, and an estimated start time."""
     limits = snapshot.exhausted_limits(run)
+    head = snapshot.heads.get(run.id)
+    if head is not None:
+        label = "another run" if head.id == HIDDEN else f"run {head.id} ({head.job}, {head.state})"
+        yield LIMITED, f"It is ordered by {head.order_key}, and {label} must finish first."
     paused = [limit.key for limit in limits if limit.rule.is_paused or limit.rule.concurrency == 0]
     for limit in limits:
         if limit.key in paused:

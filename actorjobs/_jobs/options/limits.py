@@ -1,4 +1,4 @@
-"""Concurrency limits, rate limits, and circuit breakers.
+"""Concurrency limits, rate limits, circuit breakers, and ordering.
 
 Every limit has a key. Runs with the same key share the limit across all jobs, queues,
 and hosts.
@@ -34,7 +34,7 @@ _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,39}")
 
 @dataclass(frozen=True, slots=True, init=False)
 class Limit:
-    """The base class of `Concurrency`, `Rate`, and `Breaker`.
+    """The base class of `Concurrency`, `Rate`, `Breaker`, and `Ordered`.
 
     Limits are enforced in the database, so they apply across all workers. A run that is
     held back by a limit uses neither an attempt nor a worker slot. A job or a queue can
@@ -246,6 +246,38 @@ class Breaker(Limit):
         self._set_key(key, by)
 
 
+@dataclass(frozen=True, slots=True, init=False)
+class Ordered(Limit):
+    """A limit that executes the runs of each key one at a time, in dispatch order.
+
+    A run holds its key until it finishes, including across retries, sleeps, crashes, and
+    deploys. Runs with other keys continue. A run that is dead-lettered, canceled, or
+    expired frees its key, and a delayed run enters the order when it is due.
+
+    A job and its queue can have one `Ordered` between them. A run must not wait for a
+    child with the same key, because the child cannot start. See `Limit` for how `key`
+    and `by` group runs, and docs/jobs/ordering.md for details.
+
+    Example:
+        ```python
+        @aj.job("accounts:apply", limits=aj.Ordered(by="account"))
+        async def apply(account: str, amount: int) -> None: ...
+        ```
+    """
+
+    def __init__(self, *, by: By | None = None, key: str | None = None) -> None:
+        """Create an ordering limit.
+
+        Args:
+            by: A selector that gives each value its own order.
+            key: A name for sharing the order between jobs.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+        """
+        self._set_key(key, by)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
     """The combined limits of one key. A field that is `None` is unset.
@@ -314,12 +346,14 @@ def limit_to_rule(limit: Limit) -> Rule:
     match limit:
         case Concurrency():
             return Rule(concurrency=limit.limit)
+        case Ordered():
+            return Rule(concurrency=1)
         case Rate():
             return Rule(rate=(limit.limit, limit.per))
         case Breaker():
             return Rule(breaker=(limit.after, limit.of, limit.pause))
         case _:
-            raise InvalidOption(f"Expected a Concurrency, Rate, or Breaker, got {describe(limit)}.")
+            raise InvalidOption(f"Expected a Concurrency, Rate, Breaker, or Ordered, got {describe(limit)}.")
 
 
 def check_limits(value: object, name: str) -> tuple[Limit, ...]:
@@ -327,7 +361,13 @@ def check_limits(value: object, name: str) -> tuple[Limit, ...]:
     limits = list(cast("Iterable[object]", value)) if isinstance(value, list | tuple) else [value]
     for limit in limits:
         if not isinstance(limit, Limit):
-            raise InvalidOption(f"{name}= accepts only Concurrency, Rate, and Breaker, as in {name}=[Concurrency(2)].")
+            raise InvalidOption(
+                f"{name}= accepts only Concurrency, Rate, Breaker, and Ordered, as in {name}=[Concurrency(2)]."
+            )
+    if (count := sum(isinstance(limit, Ordered) for limit in limits)) > 1:
+        raise InvalidOption(
+            f"Expected at most one Ordered in {name}=, got {count}. To order by several fields, pass a tuple as by=."
+        )
     if len(limits) > MAX_LIMITS_PER_JOB:
         raise InvalidOption(f"{name}= accepts at most {MAX_LIMITS_PER_JOB} limits.")
     return tuple(cast("list[Limit]", limits))

@@ -345,7 +345,7 @@ class JobOptions(_SharedOptions, total=False):
     result may be discarded because another worker can take over the run.
     """
     limits: Annotated[Limit | Sequence[Limit] | None, check_limits]
-    """Up to five `Concurrency`, `Rate`, or `Breaker` limits, shared by all workers."""
+    """Up to five `Concurrency`, `Rate`, `Breaker`, or `Ordered` limits for all workers."""
 
 
 class EnvelopeOptions(_SharedOptions, total=False):

@@ -51,7 +51,7 @@ Texts: TypeAlias = Sequence[tuple[str, str]]
 
 _CALLBACK_COLUMNS = ("then_calls", "catch_calls", "finally_calls")
 _RUN_COLUMNS = (
-    *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason"),
+    *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "order_key"),
     *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
 )
 SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {

@@ -15,17 +15,16 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys
+from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
-from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
-from actorjobs._store.limits.statements import PartitionSql
+from actorjobs._store.limits.ordering import HeadCheck, Ordering
+from actorjobs._store.limits.statements import PartitionSql, partial_envelope
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
-from actorjobs._store.sql.rows import read_json_column
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 ASSIGN_BATCH_SIZE = 2000
@@ -89,6 +88,7 @@ class _Scan:
     """Whether this transaction has assigned runs to partitions."""
     assign_in: float | None = None
     """The seconds until the next assignment, if this transaction skipped assignment."""
+    order: HeadCheck = field(default_factory=HeadCheck)
 
 
 class PartitionClaimer:
@@ -99,6 +99,7 @@ class PartitionClaimer:
         self._locks = locks
         self._sql = PartitionSql(context.dialect.syntax, context.clock)
         self._versions = LimitVersions(context)
+        self._ordering = Ordering(context, self._sql)
         self._warm_at = math.inf
         self._queues: dict[str, _QueueState] = {}
 
@@ -106,6 +107,8 @@ class PartitionClaimer:
         return request.partitioned
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
+        if self._context.partitions.has_order and self._ordering.keys.needs_backfill:
+            await self._ordering.keys.backfill()
         candidates: Candidates = {}
         while True:
             try:
@@ -129,11 +132,12 @@ class PartitionClaimer:
         """
         scan = self._scan(connection, request, owner, candidates)
         if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
-            return ClaimResult(claims=())  # The unpartitioned claim reports the next due time.
+            return self._sweep(scan, ClaimResult(claims=()))  # The unpartitioned claim reports the next due time.
         locked = self._lock_keys(scan)
         capacity = Capacity(request.limit, {key: limiter.available for key, limiter in locked.limiters.items()})
+        self._keep_heads(scan, capacity, locked.now)
         claims = self._take(scan, capacity, owner, locked.now)
-        return self._finish(scan, claims, locked, capacity)
+        return self._sweep(scan, self._finish(scan, claims, locked, capacity))
 
     # --- finding runs ------------------------------------------------------------------------------------------------
 
@@ -167,8 +171,10 @@ class PartitionClaimer:
             return self._sql.find_poison_candidates(scan.connection, scan.where, MAX_PARTITIONS)
         return scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
 
-    def _assign_partitions(self, scan: _Scan, old: str = "") -> bool:
+    def _assign_partitions(self, scan: _Scan, old: str = "", only: str | None = None) -> bool:
         """Move due runs from the partition `old` to the partitions for their limits.
+
+        If `only` names a job, the runs of other jobs stay.
 
         Returns:
             `True` if there were any runs to move.
@@ -176,6 +182,8 @@ class PartitionClaimer:
         partitions = self._context.partitions
         request = scan.request
         jobs = request.jobs
+        if only is not None:
+            jobs = {job: version for job, version in jobs.items() if job == only}
         if not (old or partitions.is_partitioned(request.queue)):
             jobs = {job: version for job, version in jobs.items() if partitions.is_limited(job)}
         rows = self._lock_movable(scan, jobs, old)
@@ -187,7 +195,7 @@ class PartitionClaimer:
             if kind not in keys_by_kind:
                 # Decrypted here rather than on fetch, because most payloads are never read.
                 plaintext = self._context.cipher.decrypt(run_id, payload)
-                run = _partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
+                run = partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
                 with suppress_instrumentation(suppress=False):  # `by=` may call application code.
                     keys_by_kind[kind] = partitions.compute_key(run, strict=False, resumed=bool(is_resumed))
             assignments.append((keys_by_kind[kind], run_id))
@@ -221,6 +229,12 @@ class PartitionClaimer:
 
     # --- claiming ----------------------------------------------------------------------------------------------------
 
+    def _keep_heads(self, scan: _Scan, capacity: Capacity, now: datetime) -> None:
+        """Reduce the candidates of ordered partitions to the heads of their keys."""
+        scan.order = self._ordering.check(scan.connection, scan.request, scan.candidates, capacity.keys, now)
+        scan.candidates = {key: run_ids for key, run_ids in scan.candidates.items() if not parse_order_key(key)}
+        scan.candidates |= {key: [run_id] for key, run_id in scan.order.heads.items()}
+
     def _lock_keys(self, scan: _Scan) -> LockedKeys:
         locked = self._locks.lock(
             scan.connection, {key for partition_key in scan.candidates for key in parse_limit_keys(partition_key)}
@@ -237,7 +251,7 @@ class PartitionClaimer:
             for partition_key in scan.candidates
             if (count := capacity.for_partition(partition_key)) > 0
         }
-        if len(free) == 1 and not scan.request.poison_candidates:
+        if len(free) == 1 and not scan.request.poison_candidates and not scan.order.heads:
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
             return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
@@ -264,6 +278,7 @@ class PartitionClaimer:
                 partition_key,
             )
             for partition_key, ids in candidates.items()
+            if partition_key not in scan.order.heads
         ]
         # An empty ID is the placeholder for the hot partition, whose runs have not been read yet.
         candidates = {partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()}
@@ -278,7 +293,8 @@ class PartitionClaimer:
 
     def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Charge the claims to their limits, and decide when to claim again."""
-        kept = self._release_misplaced(scan, claims, locked)
+        kept = self._release_misplaced(scan, self._release_unchecked(scan, claims), locked)
+        self._ordering.start(scan.connection, kept)
         self._count_starts(kept, locked)
         self._locks.save(scan.connection, locked)
         if claims and not kept:
@@ -287,6 +303,27 @@ class PartitionClaimer:
         if kept or scan.request.poison_candidates:
             return ClaimResult(claims=kept, next_due=0.0 if kept else None)
         return self._schedule_next(scan, locked, capacity)
+
+    def _sweep(self, scan: _Scan, result: ClaimResult) -> ClaimResult:
+        """Sweep the parked runs, and claim again sooner if that may find more heads."""
+        is_idle = result.next_due != 0
+        sweep_in = self._ordering.sweep(
+            scan.connection, scan.where, partial(self._assign_partitions, scan), idle=is_idle
+        )
+        if not is_idle or scan.request.poison_candidates:
+            return result
+        # A head may be among the runs that did not fit into this assignment.
+        assign_in = 0.0 if scan.has_assigned and self._context.partitions.has_order else None
+        delays = [delay for delay in (result.next_due, scan.order.retry_in, sweep_in, assign_in) if delay is not None]
+        return replace(result, next_due=min(delays, default=None))
+
+    def _release_unchecked(self, scan: _Scan, claims: Sequence[Claim]) -> Sequence[Claim]:
+        """Release runs that entered an ordered partition after the scan, and return the rest."""
+        unchecked = [claim.run_id for claim in claims if not scan.order.allows(claim)]
+        if not unchecked:
+            return claims
+        self._sql.undo_claim(scan.connection, unchecked)
+        return list(filter(scan.order.allows, claims))
 
     def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys) -> Sequence[Claim]:
         """Release and reassign runs whose limits changed, and return the rest."""
@@ -297,6 +334,10 @@ class PartitionClaimer:
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
+        self._ordering.keys.needs_backfill |= any(
+            parse_order_key(partition_key) is None and self._context.partitions.order_name(job, queue)
+            for partition_key, job, queue, _ in stale
+        )
         moved = {
             claim.run_id for claim in claims if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
         }
@@ -347,18 +388,3 @@ class PartitionClaimer:
         # Runs that became due since the last assignment are not found until the next assignment.
         delays += [delay for delay in (later.next_due, scan.assign_in) if delay is not None]
         return replace(later, next_due=max(min(delays), 0.0) if delays else None)
-
-
-def _partial_envelope(
-    queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str | None
-) -> Envelope:
-    """Build an envelope with only the fields that a run's limits depend on."""
-    return Envelope.model_construct(
-        id=run_id,
-        job=job,
-        version=version,
-        queue=queue,
-        tenant=tenant or None,
-        priority=priority,
-        payload=read_json_column({"payload": payload}, "payload", object, []),
-    )

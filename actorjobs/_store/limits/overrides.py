@@ -17,6 +17,7 @@ from actorjobs._jobs.options.limits import MAX_PERIOD, Rule
 from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
+from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.records import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
@@ -94,6 +95,12 @@ class LimitStore(Repository):
 
         usages = await self._context.database.read(work)
         return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
+
+    @reads
+    def heads(self, connection: Connection, run_ids: Collection[str]) -> dict[str, Head]:
+        """Return the head of the key for each ordered run that is not itself the head."""
+        heads = find_heads(self._context.dialect.syntax, connection, run_ids, {"ns": self._context.namespace})
+        return {run_id: head for run_id, head in heads.items() if head.id != run_id}
 
     async def exhausted(self, keys: Collection[str]) -> Sequence[LimitUsage]:
         """Return the usage of the keys that cannot start a run now.

@@ -13,12 +13,13 @@ from typing import Any, Final, Literal
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partitions import PARKED, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.run import Envelope
 from actorjobs._store.schema.columns import EPOCH, read_id
-from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL
+from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL, OrderRank
 from actorjobs._store.sql.claim_by_id import ClaimById, start_sql
-from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
+from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
 
@@ -60,12 +61,22 @@ The `"by row"` and `"by value"` queries are loose index scans that read one entr
 partition. The `"never"` query reads all runs in index order.
 """
 
+_GROUPED_PARTITIONS: Final = """
+SELECT partition_key, min(id) AS id FROM {due} WHERE {where} AND partition_key > :after
+GROUP BY partition_key ORDER BY partition_key LIMIT :most"""
 
 RUNNING_LIMITED_SQL: Final = """FROM actorjobs_runs
 WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
   AND partition_key <> ''
 GROUP BY partition_key"""
 """The clauses that group running runs with limits by partition."""
+
+# The rank comes first, because on MySQL each assignment sees the earlier ones.
+SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = :order_key THEN order_rank
+  WHEN state = 'running' THEN {OrderRank.STARTED}
+  WHEN order_key IS NULL AND attempt > 0 AND first_inserted_at IS NULL THEN {OrderRank.ATTEMPTED}
+  ELSE {OrderRank.WAITING} END, order_key = :order_key"""
+"""The assignments that add a run to the order of a key, unless it has that key."""
 
 
 class PartitionSql:
@@ -95,6 +106,14 @@ class PartitionSql:
             )
             for waiting in syntax.is_waiting
         ]
+        parked = _GROUPED_PARTITIONS if syntax.seeks == "never" else _NEXT_PARTITIONS[syntax.seeks]
+        self._parked = [
+            self._text(f"""
+SELECT parked.partition_key, r.id, r.job
+FROM ({parked.format(due=due, where=f"{in_queue} AND {waiting}", claimable="1 = 1")}) parked
+JOIN actorjobs_runs r ON r.id = parked.id""")
+            for waiting in syntax.is_waiting
+        ]
         self._first = [
             self._text(f"""
 SELECT available_at, id FROM {due} WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
@@ -113,6 +132,7 @@ RETURNING {CLAIMED_SQL}""")
         self._poisoned = self._text(f"""
 SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
 WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
+  AND partition_key < '{PARKED}'
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
             self._text(f"""
@@ -124,6 +144,9 @@ LIMIT :most {skipping}""")
             for waiting in syntax.is_waiting
         ]
         self._assign = self._text(f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {syntax.in_ids}")
+        self._assign_ordered = self._text(
+            f"UPDATE actorjobs_runs SET partition_key = :partition_key, {SET_ORDER_KEY_SQL} WHERE {syntax.in_ids}"
+        )
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
             "wait": self._text(syntax.lock_with_timeout.format(rows=keys, order=in_order)),
@@ -190,6 +213,14 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             }
         return dict(sorted(first_runs.items())[:limit])
 
+    def parked(
+        self, connection: Connection, where: Mapping[str, Any], after: str, limit: int
+    ) -> dict[str, tuple[str, str]]:
+        """Return up to `limit` parked partitions, each with the ID and job of one run."""
+        values = {**where, "after": after, "before": f"{PARKED}\U0010ffff", "most": limit}
+        rows = (row for query in self._parked for row in connection.execute(query, values))
+        return dict(sorted({row[0]: (read_id(row[1]), row[2]) for row in rows}.items())[:limit])
+
     def first(
         self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int, since: datetime = EPOCH
     ) -> list[str]:
@@ -231,7 +262,9 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
 
     def assign(self, connection: Connection, run_ids: Sequence[str], partition_key: str) -> None:
         """Move runs into a partition."""
-        connection.execute(self._assign, {"ids": self._syntax.pack_ids(run_ids), "partition_key": partition_key})
+        order_key = parse_order_key(partition_key)
+        values = {"ids": self._syntax.pack_ids(run_ids), "partition_key": partition_key, "order_key": order_key}
+        connection.execute(self._assign if order_key is None else self._assign_ordered, values)
 
     def keys(
         self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
@@ -266,3 +299,18 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
 
     def _pack(self, values: Sequence[str]) -> Any:
         return self._syntax.pack(values)
+
+
+def partial_envelope(
+    queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str | None
+) -> Envelope:
+    """Build an envelope with only the fields that a run's limits depend on."""
+    return Envelope.model_construct(
+        id=run_id,
+        job=job,
+        version=version,
+        queue=queue,
+        tenant=tenant or None,
+        priority=priority,
+        payload=read_json_column({"payload": payload}, "payload", object, []),
+    )

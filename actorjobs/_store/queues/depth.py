@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Select, func, or_, select, update
 
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partitions import PARKED, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.limiter import Limiter
@@ -53,7 +53,7 @@ class DepthStore(Repository):
         startable = 0
         for partition_key, count in counts.items():
             keys = [key for key in parse_limit_keys(partition_key) if key in capacity]
-            allowed = min([count, *(capacity[key] for key in keys)])
+            allowed = min([1 if parse_order_key(partition_key) else count, *(capacity[key] for key in keys)])
             capacity.subtract(dict.fromkeys(keys, allowed))
             startable += allowed
         return startable
@@ -69,6 +69,7 @@ class DepthStore(Repository):
         context = self._context
         query = select(*columns).where(runs.c.namespace == context.namespace, runs.c.queue == queue)
         query = query.where(as_indexed(WAITING_SQL), runs.c.available_at <= context.now(connection))
+        query = query.where(runs.c.partition_key < PARKED)
         hinted: Select[Any] = context.dialect.index_hint(query, runs, "actorjobs_runs_due")
         return hinted
 

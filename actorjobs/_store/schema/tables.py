@@ -11,6 +11,7 @@ other tables cannot show, such as who canceled, reopened, or rescheduled a run.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Any, TypeAlias
 
 from sqlalchemy import (
@@ -107,6 +108,10 @@ RUNNING_SQL = "state = 'running'"
 LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
 ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
 IN_BATCH_SQL = "batch IS NOT NULL"
+IN_ORDER_SQL = "order_key IS NOT NULL AND finished_at IS NULL"
+
+ORDER_COLUMNS = ("order_rank", "available_at", "inserted_at", "insert_seq", "id")
+"""The sort order of the runs that share an order key."""
 
 IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL AND {0}.log IS NULL)"
 """The condition that the settlement `{0}` is recorded in the run's own row.
@@ -132,6 +137,15 @@ Only a worker that declares a schedule creates the runs of that schedule.
 
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
+
+
+class OrderRank(IntEnum):
+    """The values of `order_rank`."""
+
+    STARTED = 0
+    ATTEMPTED = 1
+    """The run had an attempt before it entered the order, as after a manual retry."""
+    WAITING = 2
 
 
 def as_indexed(condition: str) -> Any:
@@ -176,6 +190,8 @@ runs = Table(
     Column("uniqueness_config", JsonText),
     Column("first_inserted_at", UtcDateTime),
     Column("inserted_at", UtcDateTime, nullable=False),
+    Column("insert_seq", BigInteger),  # A counter per process, which breaks ties in `inserted_at`.
+    Column("order_key", ShortText(132)),  # Empty if the job is ordered, but the run's `by=` value is None.
     # Mutable columns come last, because PostgreSQL omits the unchanged prefix of a row
     # from its write-ahead log.
     Column("checkpoint", JsonText),
@@ -185,6 +201,7 @@ runs = Table(
     Column("available_at", UtcDateTime, nullable=False),
     Column("expires_at", UtcDateTime),
     Column("unique_digest", ShortText(80)),
+    Column("order_rank", SmallInteger),
     Column("partition_key", ShortText(500), nullable=False, server_default=""),
     Column("attempt", Integer, nullable=False, server_default="0"),
     Column("claimed_at", UtcDateTime),
@@ -240,6 +257,12 @@ _add_partial_index(
     *("namespace", "expires_at"),
     where=f"expires_at IS NOT NULL AND {WAITING_SQL}",
     fallback=("namespace", "state", "expires_at"),
+)
+_add_partial_index(
+    "actorjobs_runs_order",
+    *("namespace", "order_key", *ORDER_COLUMNS),
+    where=IN_ORDER_SQL,
+    fallback=("namespace", "order_key", "finished_at", *ORDER_COLUMNS),
 )
 # Batch members are excluded, because they are deleted with their batch.
 _add_partial_index(

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
+from itertools import count
 from operator import gt, itemgetter
 from typing import Any, TypeAlias, cast
 
@@ -19,9 +20,10 @@ from sqlalchemy import Double, TextClause, bindparam, text
 from actorjobs._codec import LIMITS, decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
+from actorjobs._jobs.partitions import parse_order_key
 from actorjobs._model.run import Envelope, is_run_id
 from actorjobs._store.schema.columns import EPOCH, NIL_ID, JsonText, LongText, ShortText, Traceparent, UtcDateTime
-from actorjobs._store.schema.tables import runs
+from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 NewRun: TypeAlias = tuple[Envelope, dict[str, Any]]
@@ -48,7 +50,15 @@ _MAX_LENGTHS = tuple(getattr(runs.c[name].type, "length", None) or math.inf for 
 _get_values = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_ENVELOPE_COLUMNS))
 _get_texts = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_TEXT_COLUMNS))
 
-COLUMNS = (*_ENVELOPE_COLUMNS, "fingerprint", "uniqueness_config", "unique_digest")
+COLUMNS = (
+    *_ENVELOPE_COLUMNS,
+    "fingerprint",
+    "uniqueness_config",
+    "unique_digest",
+    "insert_seq",
+    "order_key",
+    "order_rank",
+)
 """The columns that `envelope_to_row` returns, in order."""
 TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
 """The columns that `add_timestamps` adds."""
@@ -62,6 +72,8 @@ _TIMING_TYPES: Mapping[str, Any] = {
     **dict.fromkeys(("now", "run_at"), UtcDateTime),
     **dict.fromkeys(("delay", "expires_in", "key_expires_in"), Double),
 }
+
+_insert_seq = count()
 
 _MAX_INTEGER = 2**31 - 1
 _MAX_SECONDS = 100 * 365 * 86400.0
@@ -83,7 +95,7 @@ def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
     if isinstance(row, ActorJobsError):
         return [row] * len(envelopes)
     return [
-        {**row, "id": run_id, "payload": payload, "traceparent": traceparent}
+        {**row, "id": run_id, "payload": payload, "traceparent": traceparent, "insert_seq": next(_insert_seq)}
         for run_id, payload, traceparent in envelopes.entries
     ]
 
@@ -131,6 +143,10 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
         digest = unique_digest(envelope)
         row["uniqueness_config"] = encode(unique, what="unique")
         row["unique_digest"] = digest if unique.get("at") is None else digest_at(digest, unique, EPOCH)
+    # Every run gets a number, because this process may not have the job's declaration.
+    row["insert_seq"] = next(_insert_seq)
+    row["order_key"] = parse_order_key(envelope.partition_key)
+    row["order_rank"] = None if row["order_key"] is None else OrderRank.WAITING.value
     return row
 
 

@@ -41,6 +41,8 @@ class SqlSyntax:
     """A template for an interval of `{}` seconds."""
     as_text: str = "{}"
     """A template that makes the short string `{}` compatible with long text in a `UNION`."""
+    concat: str = "{} || {}"
+    """A template that concatenates two strings."""
     index_hint: str = ""
     """A template for a hint to use the index `{}`."""
     locks: str = "FOR UPDATE"

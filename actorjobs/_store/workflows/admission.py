@@ -18,6 +18,7 @@ from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, h
 from actorjobs._store.context import StoreContext, record_event
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, already_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
@@ -217,7 +218,7 @@ class Admission:
         """
         results: dict[int, Accepted | Exception] = {}
         run_ids: dict[object, str] = {}  # Keyed by `_equivalence_key`.
-        for _ in range(MAX_INSERT_ATTEMPTS):
+        for attempt in range(MAX_INSERT_ATTEMPTS):
             pending = [index for index in valid if index not in results]
             if not pending:
                 break
@@ -238,7 +239,17 @@ class Admission:
                     results[index] = outcome
                 if equivalence_key is not None and isinstance(outcome, Accepted):
                     run_ids[equivalence_key] = outcome.run_id
+            if attempt and len(valid) > 1:
+                self._align_timestamps(connection, results.values())
         return results
+
+    def _align_timestamps(self, connection: Connection, results: Iterable[Accepted | Exception]) -> None:
+        """Give the new runs one timestamp, so that a retried insert keeps its list position."""
+        ids = [result.run_id for result in results if isinstance(result, Accepted) and not result.existing]
+        now = self._context.now(connection)
+        align = update(runs).where(runs.c.available_at == runs.c.inserted_at).values(inserted_at=now, available_at=now)
+        for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
+            connection.execute(align.where(among(runs.c.id, ids[start : start + 5000])))
 
     def _resolve(self, connection: Connection, new: NewRun, result: _Result) -> Accepted | Exception | None:
         """Resolve a conflicting insert, or return `None` if the conflict is gone."""

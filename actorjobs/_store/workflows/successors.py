@@ -110,6 +110,7 @@ def reopened_values(now: datetime) -> dict[str, Any]:
         "state": RunState.QUEUED.value,
         "available_at": now,
         "partition_key": "",
+        "order_key": None,  # The run enters the order again, behind a run that has started since.
         **dict.fromkeys(cleared),
         **counters,
     }

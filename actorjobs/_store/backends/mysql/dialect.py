@@ -71,6 +71,7 @@ ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     index_hint="FORCE INDEX ({})",
     as_text="{} COLLATE utf8mb4_bin",
+    concat="CONCAT({}, {})",
     expands_lists=True,
     seeks="never",
 )

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import orjson
 from sqlalchemy import (
+    BigInteger,
     ColumnElement,
     Connection,
     Double,
@@ -147,6 +148,8 @@ def _column_definition(column: str, table: Table = runs) -> str:
             return f"{column} timestamptz"
         case Uuid():
             return f"{column} uuid"
+        case BigInteger():
+            return f"{column} int8"
         case Integer():
             return f"{column} int"
         case Double():
@@ -210,10 +213,11 @@ _ADD_EACH = _ADD % (
     ", ".join((_SELECT_EXPRESSIONS | {"payload": _INLINE_OR_LARGE.format(row="d", column="payload")}).values()),
     f"ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING {_ID_TEXT}",
 )
+_OWN_EXPRESSIONS = {column: _from_text("own", column) for column in PER_RUN_COLUMNS}
 _ADD_UNIFORM = _ADD % (
-    ", ".join((_SELECT_EXPRESSIONS | {column: _from_text("own", column) for column in PER_RUN_COLUMNS}).values()),
+    ", ".join((_SELECT_EXPRESSIONS | _OWN_EXPRESSIONS | {"insert_seq": "d.insert_seq + own.number - 1"}).values()),
     f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in PER_RUN_COLUMNS)})"
-    f" AS own ({', '.join(PER_RUN_COLUMNS)})",
+    f" WITH ORDINALITY AS own ({', '.join(PER_RUN_COLUMNS)}, number)",
 )
 
 

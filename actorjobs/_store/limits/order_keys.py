@@ -1,0 +1,108 @@
+"""Assign order keys to the runs that did not get one when they were dispatched."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection, and_, or_, select
+
+from actorjobs._jobs.partitions import parse_order_key
+from actorjobs._model.run import BLOCKED_UNTIL
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
+from actorjobs._store.schema.columns import read_id
+from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs._store.sql.syntax import statement
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
+
+BATCH_SIZE: Final = 2000
+
+
+class OrderKeys:
+    """The queries for runs of ordered jobs that have no order key."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self.needs_backfill = True
+        syntax = context.dialect.syntax
+        in_list = syntax.in_list.format
+        self._unassigned = f"""FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_due")}
+WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_SQL} AND partition_key = ''
+  AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= :at AND order_key IS NULL
+  AND ({in_list(column="job", name="keys")}
+    OR ({in_list(column="queue", name="limited")} AND {in_list(column="job", name="jobs")}))"""
+        self.horizon_sql = f"(SELECT min(available_at) {self._unassigned})"
+
+    def parameters(self, queue: str, now: datetime) -> dict[str, Any]:
+        """Return the parameters of `horizon_sql` and `assign_oldest`."""
+        partitions = self._context.partitions
+        lists = {
+            "queues": {queue, *partitions.queues_with_order},
+            "keys": partitions.ordered_jobs,
+            "limited": partitions.ordered_queues,
+            "jobs": partitions.job_names if partitions.ordered_queues else (),
+        }
+        packed = {name: self._context.dialect.syntax.pack(sorted(names) or [""]) for name, names in lists.items()}
+        return {"ns": self._context.namespace, "at": now, **packed}
+
+    def assign_oldest(self, connection: Connection, parameters: Mapping[str, Any]) -> bool:
+        """Assign keys to the oldest due runs, and return `False` if all of them are locked."""
+        syntax = self._context.dialect.syntax
+        query = statement(syntax, f"SELECT id {self._unassigned} ORDER BY available_at LIMIT {BATCH_SIZE}")
+        run_ids = [read_id(row[0]) for row in connection.execute(query, parameters)]
+        return not run_ids or self._assign(connection, run_ids, syntax.skip_locked)
+
+    async def backfill(self) -> None:
+        """Assign keys to the runs that were partitioned or started before `Ordered` applied.
+
+        The horizon does not cover these runs, because finding them takes a full scan.
+        """
+        database = self._context.database
+        run_ids = await database.read(self._find_outdated)
+        for start in range(0, len(run_ids), BATCH_SIZE):
+            batch = run_ids[start : start + BATCH_SIZE]
+            await database.write(partial(self._assign, run_ids=batch, lock=self._context.dialect.syntax.locks))
+        self.needs_backfill = False
+
+    def _find_outdated(self, connection: Connection) -> list[str]:
+        partitions = self._context.partitions
+        scopes = [(runs.c.job == job, name) for job, name in partitions.ordered_jobs.items()]
+        follows_queue = runs.c.job.in_(set(partitions.job_names).difference(partitions.ordered_jobs))
+        scopes += [(follows_queue & (runs.c.queue == queue), name) for queue, name in partitions.ordered_queues.items()]
+        key = runs.c.order_key
+        outdated = (
+            scope & or_(key.is_(None), and_(key.not_in(["", name]), ~key.startswith(f"{name}=", autoescape=True)))
+            for scope, name in scopes
+        )
+        has_entered = or_(runs.c.partition_key != "", runs.c.attempt > 0, key.is_not(None))
+        query = select(runs.c.id, runs.c.inserted_at).where(
+            runs.c.namespace == self._context.namespace,
+            runs.c.available_at < BLOCKED_UNTIL,
+            has_entered,
+            or_(*outdated),
+        )
+        unfinished = query.where(as_indexed(WAITING_SQL)).union_all(query.where(as_indexed(RUNNING_SQL)))
+        return list(connection.scalars(unfinished.order_by("inserted_at")))
+
+    def _assign(self, connection: Connection, run_ids: Sequence[str], lock: str) -> bool:
+        context = self._context
+        syntax = context.dialect.syntax
+        query = f"""SELECT queue, id, job, version, tenant, priority, payload FROM actorjobs_runs
+WHERE {syntax.in_ids} ORDER BY id {lock}"""
+        rows: list[Any] = list(connection.execute(statement(syntax, query), {"ids": syntax.pack_ids(run_ids)}))
+        by_key: dict[str, list[str]] = {}
+        for queue, stored_id, job, version, tenant, priority, payload in rows:
+            run_id = read_id(stored_id)
+            plaintext = context.cipher.decrypt(run_id, payload)
+            run = partial_envelope(queue, run_id, job, version, tenant, priority, plaintext)
+            with suppress_instrumentation(suppress=False):  # `by=` may call application code.
+                partition_key = context.partitions.compute_key(run, strict=False)
+            by_key.setdefault(parse_order_key(partition_key) or "", []).append(run_id)
+        update = f"""UPDATE actorjobs_runs SET {SET_ORDER_KEY_SQL},
+  partition_key = CASE WHEN {RUNNING_SQL} THEN partition_key ELSE '' END WHERE {syntax.in_ids}"""
+        for key, ids in by_key.items():
+            connection.execute(statement(syntax, update), {"order_key": key, "ids": syntax.pack_ids(ids)})
+        return bool(rows)

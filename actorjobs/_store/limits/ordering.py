@@ -1,0 +1,236 @@
+"""Claim the runs of each `Ordered` key one at a time, in order.
+
+The head of a key is its first unfinished run in the index `actorjobs_runs_order`. A claim
+takes only heads, while it holds the locks of their limit keys. It gives them the rank
+`STARTED`, so that no run can displace them. Correctness depends on nothing else.
+
+Parking is an optimization. While a head is waiting, the runs behind it are moved out of
+the range that claims scan. Claiming a head unparks the next run, which can then start
+however the attempt ends. A sweep covers the runs that finish without being claimed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from actorjobs._jobs.partitions import PARKED, parse_order_key
+from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.cursor import Candidates
+from actorjobs._store.limits.order_keys import OrderKeys
+from actorjobs._store.limits.statements import PartitionSql
+from actorjobs._store.schema.columns import read_id
+from actorjobs._store.schema.tables import IN_ORDER_SQL, ORDER_COLUMNS, WAITING_SQL, OrderRank
+from actorjobs._store.sql.syntax import SqlSyntax, statement
+
+PARK_BATCH_SIZE: Final = 2000
+SWEEP_BATCH_SIZE: Final = 250
+SWEEP_SHARE: Final = 0.03
+"""The maximum fraction of a worker's time spent on sweeping a queue."""
+RETRY_DELAY: Final = 0.1
+
+
+class Head(NamedTuple):
+    """The first unfinished run of a key."""
+
+    id: str
+    order_key: str
+    order_rank: int
+    state: str
+    queue: str
+    partition_key: str
+    job: str
+    version: int
+    lost_attempts: int
+    available_at: datetime
+    expires_at: datetime | None
+    horizon: datetime | None
+    """The earliest due time of a run that has no key yet, and may therefore be ahead."""
+
+    def is_claimable(self, request: ClaimRequest, now: datetime) -> bool:
+        return (
+            self.queue == request.queue
+            and self.version <= request.jobs.get(self.job, -1)
+            and (self.lost_attempts >= POISON_CANDIDATE_THRESHOLD) == request.poison_candidates
+            and (self.expires_at is None or self.expires_at > now)
+        )
+
+
+def find_heads(
+    syntax: SqlSyntax,
+    connection: Connection,
+    run_ids: Collection[str],
+    values: Mapping[str, Any],
+    *,
+    horizon: str = "NULL",
+    offset: int = 0,
+) -> dict[str, Head]:
+    """Return the head of each run's key by run ID, or the run `offset` places behind it."""
+    if not run_ids:
+        return {}
+    # To avoid a sort, MySQL needs the columns in the comment, and MariaDB needs them left out.
+    sql = f"""
+SELECT r.id, {", ".join(f"h.{name}" for name in Head._fields[:-1])}, {horizon}
+FROM (SELECT id, (
+    SELECT id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_order")}
+    WHERE namespace = :ns AND order_key = given.order_key AND {IN_ORDER_SQL}
+    ORDER BY /*!80000 order_key, finished_at, */ {", ".join(ORDER_COLUMNS)} LIMIT 1 OFFSET {offset}) AS head_id
+  FROM actorjobs_runs given WHERE {syntax.in_ids} LIMIT :most) r
+JOIN actorjobs_runs h ON h.id = r.head_id"""
+    values = {**values, "ids": syntax.pack_ids(list(run_ids)), "most": len(run_ids)}
+    rows = map(tuple[Any, ...], connection.execute(statement(syntax, sql), values))
+    return {
+        read_id(row[0]): Head._make((read_id(row[1]), *row[2:-3], *(at and syntax.to_datetime(at) for at in row[-3:])))
+        for row in rows
+        if row[2]
+    }
+
+
+@dataclass(slots=True)
+class HeadCheck:
+    """The result of checking a claim's candidates."""
+
+    heads: dict[str, str] = field(default_factory=dict[str, str])
+    """The IDs of the heads that may start, by partition key."""
+    retry_in: float | None = None
+    """The seconds until another claim may find more heads."""
+
+    def allows(self, claim: Claim) -> bool:
+        return not parse_order_key(claim.partition_key) or self.heads.get(claim.partition_key) == claim.run_id
+
+
+@dataclass(slots=True)
+class _Sweep:
+    position: str = PARKED
+    due_at: float = 0.0
+    is_first_round: bool = True
+
+
+class Ordering:
+    """The part of a partitioned claim that enforces `Ordered`."""
+
+    def __init__(self, context: StoreContext, sql: PartitionSql) -> None:
+        self._context = context
+        self._sql = sql
+        self._syntax = context.dialect.syntax
+        self.keys = OrderKeys(context)
+        self._sweeps: dict[str, _Sweep] = {}
+
+    def check(
+        self,
+        connection: Connection,
+        request: ClaimRequest,
+        candidates: Candidates,
+        capacity: Mapping[str, int],
+        now: datetime,
+    ) -> HeadCheck:
+        """Find the heads among the candidates, and park the partitions that are blocked.
+
+        The limit keys must be locked. A key that was skipped has no `capacity`.
+        """
+        result = HeadCheck()
+        partitions = {
+            run_ids[0]: partition_key
+            for partition_key, run_ids in candidates.items()
+            if (key := parse_order_key(partition_key)) and capacity.get(key, 1)
+        }
+        if not partitions:
+            return result
+        values = self.keys.parameters(request.queue, now)
+        # One statement reads the heads and the horizon, because a run may get its key at any time.
+        heads = find_heads(self._syntax, connection, partitions, values, horizon=self.keys.horizon_sql)
+        blocked: dict[str, str] = {}
+        needs_keys = False
+        for run_id, head in heads.items():
+            partition_key = partitions[run_id]
+            if head.state == "running":
+                continue
+            if head.order_rank != OrderRank.STARTED and head.horizon and head.horizon <= head.available_at:
+                needs_keys = True
+            elif head.available_at > now or not head.is_claimable(request, now):
+                blocked[partition_key] = head.id
+            elif head.partition_key == partition_key:
+                result.heads[partition_key] = head.id
+        if needs_keys:
+            result.retry_in = 0.0 if self.keys.assign_oldest(connection, values) else RETRY_DELAY
+        if self._unpark(connection, heads.values()):
+            result.retry_in = 0.0
+        if blocked and not request.poison_candidates and self._park(connection, request.queue, blocked):
+            result.retry_in = 0.0
+        return result
+
+    def start(self, connection: Connection, claims: Sequence[Claim]) -> None:
+        """Keep the claimed heads first until they finish, and unpark the next runs."""
+        run_ids = [claim.run_id for claim in claims if parse_order_key(claim.partition_key)]
+        if run_ids:
+            self._update(connection, run_ids, f"order_rank = {OrderRank.STARTED}")
+            following = find_heads(self._syntax, connection, run_ids, {"ns": self._context.namespace}, offset=1)
+            self._unpark(connection, following.values())
+
+    def sweep(
+        self, connection: Connection, where: Mapping[str, Any], reassign: Callable[[str, str], bool], *, idle: bool
+    ) -> float | None:
+        """Unpark heads in the next parked partitions, and `reassign` unordered runs.
+
+        Returns:
+            The seconds until the next claim should follow, or `None` if none is needed.
+        """
+        context = self._context
+        state = self._sweeps.setdefault(where["queue"], _Sweep())
+        started = time.monotonic()
+        # Neither a burst worker nor the test harness may become idle before a round is complete.
+        is_urgent = idle and (state.is_first_round or context.clock.is_virtual)
+        if not is_urgent and (started < state.due_at or context.clock.is_virtual):
+            return state.due_at - started if context.partitions.has_order else None
+        parked = self._sql.parked(connection, where, state.position, SWEEP_BATCH_SIZE)
+        heads = find_heads(self._syntax, connection, [run_id for run_id, _ in parked.values()], where)
+        has_moved = self._unpark(connection, heads.values())
+        for partition_key, (_, job) in parked.items():
+            if context.partitions.order_name(job, where["queue"]) is None:
+                has_moved |= reassign(partition_key, job)
+        if has_moved:
+            return 0.0
+        pause = (time.monotonic() - started) / SWEEP_SHARE
+        state.due_at = started + (pause if context.partitions.has_order else max(pause, 1.0))
+        if len(parked) == SWEEP_BATCH_SIZE:
+            state.position = max(parked)
+            return 0.0 if is_urgent else pause
+        state.position = PARKED
+        state.is_first_round = False
+        return None
+
+    def _park(self, connection: Connection, queue: str, heads: Mapping[str, str]) -> bool:
+        """Park the runs of these partitions, except for each partition's head."""
+        syntax = self._syntax
+        sql = f"""
+SELECT id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_due")}
+WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+  AND {syntax.in_list.format(column="partition_key", name="keys")} LIMIT {PARK_BATCH_SIZE} {syntax.skip_locked}"""
+        values = {"ns": self._context.namespace, "queue": queue, "keys": syntax.pack(list(heads))}
+        run_ids = {read_id(row[0]) for row in connection.execute(statement(syntax, sql), values)}
+        parked_key = syntax.concat.format(f"'{PARKED}'", "partition_key")
+        return self._update(connection, run_ids.difference(heads.values()), f"partition_key = {parked_key}")
+
+    def _unpark(self, connection: Connection, runs: Collection[Head]) -> bool:
+        run_ids = [run.id for run in runs if run.partition_key.startswith(PARKED)]
+        if not run_ids:
+            return False
+        syntax = self._syntax
+        sql = f"SELECT id, partition_key FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
+        rows = connection.execute(statement(syntax, sql), {"ids": syntax.pack_ids(run_ids)})
+        locked = [read_id(row[0]) for row in rows if row[1].startswith(PARKED)]
+        return self._update(connection, locked, "partition_key = substr(partition_key, 2)")
+
+    def _update(self, connection: Connection, run_ids: Collection[str], assignment: str) -> bool:
+        """Update locked runs, and return `True` if there are any."""
+        if run_ids:
+            update = statement(self._syntax, f"UPDATE actorjobs_runs SET {assignment} WHERE {self._syntax.in_ids}")
+            connection.execute(update, {"ids": self._syntax.pack_ids(list(run_ids))})
+        return bool(run_ids)
