@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, Field
 from sqlalchemy import select
 
 import actorjobs as aj
@@ -52,6 +52,10 @@ def isolated(ctx: aj.JobContext, path: str) -> None:
     if ctx.attempt == 1:
         raise aj.Snooze(0.2)
     Path(path).write_text("written")
+
+
+class Login(BaseModel):
+    account: str = Field(repr=False)
 
 
 class File(BaseModel):
@@ -256,7 +260,7 @@ async def test_class_job_waits_for_an_isolated_job(make_runtime: MakeRuntime, tm
 
 async def test_ordered_queue_separates_tenants_and_namespaces(every_url: str) -> None:
     job = declare()
-    queues = {"default": aj.Queue(limits=[aj.Ordered(by="tenant")])}
+    queues = {"default": aj.Queue(limit=[aj.Ordered(by="tenant")])}
     for _ in range(2):
         async with JobHarness(job, store=every_url, queues=queues) as harness:
             for tenant, event, trouble in [("a", "A", ""), ("a", "B", "snooze"), ("a", "C", ""), ("b", "x", "")]:
@@ -280,13 +284,13 @@ async def test_replaced_and_replayed_runs_go_to_the_end(every_url: str) -> None:
 
 async def test_secret_key_is_a_digest_and_can_be_erased(make_runtime: MakeRuntime) -> None:
     @aj.job("test:secret", limits=ORDERED)
-    async def secret(account: SecretStr) -> None: ...
+    async def secret(login: Login) -> None: ...
 
     with pytest.raises(aj.InvalidOption, match="secret everywhere"):
         make_runtime(secret, apply)
     async with make_runtime(secret, encryption=aj.Keys(aj.Keys.generate())) as runtime:
         for delay in (None, 0.01):
-            await (await secret.options(delay=delay).dispatch(SecretStr("ada@example.com"))).result(timeout=60)
+            await (await secret.options(delay=delay).dispatch(Login(account="ada@example.com"))).result(timeout=60)
         async with runtime.store.engine.connect() as connection:
             keys = set(await connection.scalars(select(runs.c.order_key)))
         assert keys == {f"account={digest_value('ada@example.com')}"}
@@ -294,7 +298,7 @@ async def test_secret_key_is_a_digest_and_can_be_erased(make_runtime: MakeRuntim
 
 
 async def test_two_orders_are_rejected(make_runtime: MakeRuntime) -> None:
-    queue = aj.Queue(limits=[aj.Ordered()])
+    queue = aj.Queue(limit=[aj.Ordered()])
     with pytest.raises(aj.InvalidOption, match="at most one Ordered"):
         declare(ORDERED, aj.Ordered(by="event"))
     with pytest.raises(aj.InvalidOption, match="at most one Ordered"):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -100,6 +102,7 @@ class PartitionClaimer:
         self._sql = PartitionSql(context.dialect.syntax, context.clock)
         self._versions = LimitVersions(context)
         self._ordering = Ordering(context, self._sql)
+        self._serial = asyncio.Lock()
         self._warm_at = math.inf
         self._queues: dict[str, _QueueState] = {}
 
@@ -107,8 +110,16 @@ class PartitionClaimer:
         return request.partitioned
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
-        if self._context.partitions.has_order and self._ordering.keys.needs_backfill:
-            await self._ordering.keys.backfill()
+        if not self._context.partitions.has_order:
+            return await self._claim_due(request, owner)
+        # An ordered claim may lock runs of other queues. A concurrent claim would skip
+        # those runs, and on a virtual clock no later poll would find them.
+        async with self._serial if self._context.clock.is_virtual else nullcontext():
+            if self._ordering.keys.needs_backfill:
+                await self._ordering.keys.backfill()
+            return await self._claim_due(request, owner)
+
+    async def _claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
         candidates: Candidates = {}
         while True:
             try:
