@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import signal
 from pathlib import Path
 from uuid import uuid4
 
@@ -54,7 +53,7 @@ async def run_crash_test(store: str, broker: str, namespace: str, directory: Pat
                 while (await client.runs.count_by_state())[aj.RunState.SUCCEEDED] < progress:
                     await asyncio.sleep(0.05)
                 victim = rng.choice(fleet.processes)
-                victim.send_signal(rng.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGTERM]))
+                rng.choice([victim.kill, victim.kill, victim.terminate])()
                 await victim.wait()
                 await fleet.replace_dead()
             await wait_until_finished(client, fleet)
