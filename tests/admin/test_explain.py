@@ -100,7 +100,7 @@ async def test_snapshot_query_count_is_independent_of_run_count(stores: Stores, 
         with statements() as executed:
             assert (await load_snapshot(store, subset)).exhausted_limits(subset[-1])
         query_counts.append(len(executed))
-    assert query_counts == [7, 7]
+    assert query_counts == [8, 8]
 
 
 @pytest.mark.parametrize(

@@ -139,6 +139,14 @@ async def test_position_counts_rather_than_envelope_creation(harness: JobHarness
     assert done == list("ABCD")
 
 
+async def test_bulk_insert_from_a_client_without_the_job(make_runtime: MakeRuntime, every_url: str) -> None:
+    async with make_runtime(store=every_url).client() as client:
+        await client.dispatch_many(apply.envelopes([{"event": event} for event in "EDCBA"])[::-1])
+    async with make_runtime(apply, store=every_url):
+        await until(lambda: len(done) == 5)
+    assert done == list("ABCDE")
+
+
 async def test_reused_idempotency_key_keeps_its_position(make_runtime: MakeRuntime, every_url: str) -> None:
     keyed = apply.options(idempotency_key="a", on_failed_key="new")
     runtime = make_runtime(apply, store=every_url)
