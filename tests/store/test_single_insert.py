@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
-from unittest.mock import ANY
 
 import pytest
 from sqlalchemy import create_engine, select, text
@@ -145,6 +144,7 @@ async def read_row(store: Store, sent: Envelope) -> dict[str, Any]:
         await connection.execute(runs.delete())
         await connection.commit()
     row = dict(stored)
+    assert row.pop("insert_seq") is not None
     inserted_at = row.pop("inserted_at")
     assert abs(inserted_at - await store.now()) < timedelta(minutes=10)
     relative = [name for name in ("available_at", "expires_at", "key_expires_at") if row[name] not in (None, FUTURE)]
@@ -162,7 +162,7 @@ async def test_row_equals_the_row_of_the_general_path(stores: Stores, any_url: s
         await store.dispatches.insert([sent, sent])
         expected = await read_row(store, sent)
         await accepted(store, sent)
-        assert await read_row(store, sent) == {**expected, "insert_seq": ANY}, options
+        assert await read_row(store, sent) == expected, options
         async with store.engine.begin() as connection:
             assert await store.dispatches.insert_all([sent], connection) == [Accepted(run_id=sent.id, existing=False)]
             assert await store.dispatches.insert_all([sent], connection) == [Accepted(run_id=sent.id, existing=True)]
