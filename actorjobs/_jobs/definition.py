@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.limits import Limit, field_names
+from actorjobs._jobs.options.limits import Limit, Ordered, field_names
 from actorjobs._jobs.options.spec import (
     JOB_CHECKS,
     EnvelopeOptions,
@@ -323,6 +323,11 @@ def _check_chunk(definition: Definition, chunk: object) -> None:
         raise InvalidOption(
             "chunk= cannot be combined with durable steps, because a retry may have other runs in its chunk. "
             "Annotate the context as ctx: aj.JobContext."
+        )
+    if any(isinstance(limit, Ordered) for limit in definition.limits):
+        raise InvalidOption(
+            "chunk= cannot be combined with Ordered, because a failed run would be overtaken by the rest of its "
+            "chunk. Remove one of them."
         )
     if definition.constructor is not None:
         raise InvalidOption(

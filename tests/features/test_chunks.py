@@ -350,11 +350,14 @@ def test_unsupported_declarations_are_rejected() -> None:
         ({"handler": durable}, "cannot be combined with durable steps"),
         ({"handler": single}, "must be a list of Pydantic models"),
         ({"handler": scalar}, "result type must be None"),
+        ({"limits": aj.Ordered()}, "cannot be combined with Ordered"),
         ({"chunk": 64}, "Expected chunk to be a Chunk"),
         ({"chunk": aj.Chunk(4, by="country")}, "unknown field 'country'"),
     ):
         with pytest.raises(aj.InvalidOption, match=message):
             make_job(**arguments)
+    with pytest.raises(aj.InvalidOption, match="is Ordered"):
+        aj.Runtime(jobs=[on_loop], queues={"default": aj.Queue(limit=aj.Ordered())})
     with pytest.raises(aj.InvalidOption, match="cannot be combined with constructor arguments"):
 
         class Localized(InClass):

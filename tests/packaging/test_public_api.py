@@ -15,19 +15,17 @@ PACKAGE = ROOT / "actorjobs"
 
 PUBLIC_API = {
     "actorjobs": """
-        Accepted Access Actor ActorJobsError AmbiguousRuntime Attempt AttemptCanceled Batch BatchInfo BatchState
-        Breaker BrokerUnavailable BulkResult CallNext Cancel CancelReason Chain Clock Concurrency ContextMissing
+        Accepted Access Actor ActorJobsError AmbiguousRuntime Attempt AttemptCanceled Batch BatchInfo BatchState Breaker
+        BrokerUnavailable BulkResult CallNext Cancel CancelReason Chain Chunk Clock Concurrency ContextMissing
         ContinueAsNew Custom DispatchNext DuplicateJob DuplicateRun DurableContext DurableJob EncryptionKeyMissing
         Envelope ErrorInfo Event Explanation Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job
-        JobContext JobDefaults JobOptions JobRef Keys LeaseLost MessageRecord NoRuntime NotDurable Observation Options
-        Chunk LogLine StreamEntry StreamFull
-        Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate RegistrationClosed
-        RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter RunHandle
-        RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
-        StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced TransactionRolledBack
-        Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain current_context current_tenant
-        inject job
-        listener tenant
+        JobContext JobDefaults JobOptions JobRef Keys LeaseLost LogLine MessageRecord NoRuntime NotDurable Observation
+        Options Ordered Outcome PayloadInvalid Policy PolicyDenied Process ProcessDied Producer Queue Rate
+        RegistrationClosed RestartActor ResultInvalid ResultTimeout Retry RetryLater Run RunCanceled RunFailed RunFilter
+        RunHandle RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze StepFailed StepRecord
+        StorePermissionDenied StoreRequired StoreUnavailable StreamEntry StreamFull SystemClock TopologyMismatch Traced
+        TransactionRolledBack Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain
+        current_context current_tenant inject job listener tenant
     """,
     "actorjobs.admin": """
         Audit AuditEntry Batches BulkOptions BulkResult Change Criteria DataLocation ErrorGroup Errors Explanation
@@ -69,13 +67,11 @@ PUBLIC_API = {
     """,
     "actorjobs.testing.harness": "JobHarness",
     "actorjobs.types": """
-        Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink Definition
-        DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Injector
-        Isolation Supply
-        JobClass JobDecorator
-        ChunkDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict OnLeaseLoss Overlap
-        PayloadJob Received Relation RunKey StepKind StepOptions StepState Timer Transaction Upcast Via WaitSource
-        While
+        Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink ChunkDecorator
+        Definition DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId
+        Injector Isolation JobClass JobDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict
+        OnLeaseLoss Overlap PayloadJob Received Relation RunKey StepKind StepOptions StepState Supply Timer Transaction
+        Upcast Via WaitSource While
     """,
     "actorjobs.web": "Authorize Dashboard Permission Role Scope Tokens User",
     "actorjobs.web.django": "signed_in staff",
@@ -135,10 +131,9 @@ def test_the_exported_names_are_pinned(module: str) -> None:
 
 def test_job_context_offers_only_what_handlers_may_use() -> None:
     expected = """
-        actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync chunk
-        complete_in deadline dispatch
-        dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync queue
-        run_id state tenant trace_id traceparent write_stream write_stream_sync
+        actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync chunk complete_in deadline
+        dispatch dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync
+        queue run_id state tenant trace_id traceparent write_stream write_stream_sync
     """
     assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
 

@@ -144,6 +144,7 @@ async def read_row(store: Store, sent: Envelope) -> dict[str, Any]:
         await connection.execute(runs.delete())
         await connection.commit()
     row = dict(stored)
+    assert row.pop("insert_seq") is not None
     inserted_at = row.pop("inserted_at")
     assert abs(inserted_at - await store.now()) < timedelta(minutes=10)
     relative = [name for name in ("available_at", "expires_at", "key_expires_at") if row[name] not in (None, FUTURE)]
