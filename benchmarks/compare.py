@@ -1,6 +1,6 @@
 """Compare this build with an earlier commit.
 
-    python -m benchmarks.compare COMMIT [--store sqlite|postgresql] [--turns 40]
+    python -m benchmarks.compare COMMIT [--store sqlite|postgresql|mariadb] [--turns 40]
 
 Each build runs in its own process, and the two alternate in turns of a few tenths of a
 second, so changes in the machine's speed affect both equally. The results are median
@@ -120,7 +120,7 @@ if __name__ == "__main__":
     else:
         parser = argparse.ArgumentParser(description=__doc__)
         parser.add_argument("commit")
-        parser.add_argument("--store", choices=["sqlite", "postgresql"], default="sqlite")
+        parser.add_argument("--store", choices=["sqlite", "postgresql", "mariadb"], default="sqlite")
         parser.add_argument("--turns", type=positive_int, default=40)
         args = parse(parser)
         compare(args.commit, args.store, args.turns)

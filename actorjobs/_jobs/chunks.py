@@ -12,10 +12,26 @@ from actorjobs._jobs.context import C, JobContext, R, split_results
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.logs import LogSink, RawLine
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import Fail, InvalidOption
 
 CompleteAll: TypeAlias = Callable[[Transaction, Sequence[Any]], Awaitable[None]]
-"""A function that marks every member as succeeded in a transaction, with its result."""
+"""A function that completes the members in a transaction, given their results or errors."""
+
+
+class Payloads(list[Any]):
+    """A chunk's payloads, which are read-only because results are matched by position."""
+
+    def _reject_change(self, *_args: Any, **_kwargs: Any) -> NoReturn:
+        raise Fail(
+            "The list of payloads is read-only, because results are matched to runs by position. "
+            "Work on a copy, and return the results in the original order."
+        )
+
+    append = clear = extend = insert = pop = remove = reverse = sort = _reject_change
+    __setitem__ = __delitem__ = _reject_change
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (tuple(self),)
 
 
 class ChunkContext(JobContext[C]):

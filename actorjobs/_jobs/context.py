@@ -316,7 +316,8 @@ class JobContext(DispatchMixin, Generic[C]):
         repeats are dropped. If it writes different values, readers receive a reset.
 
         Args:
-            value: A JSON-compatible value of up to 256 KiB.
+            value: A JSON-compatible value of up to 256 KiB. For a Pydantic model, pass
+                `model.model_dump(mode="json")`.
 
         Raises:
             PayloadInvalid: The value is too large or cannot be stored as JSON.
@@ -345,7 +346,7 @@ class JobContext(DispatchMixin, Generic[C]):
         Args:
             tx: A session or connection to the store's database.
             result: The run's result. It must match the job's result type. For a chunk,
-                all of whose runs succeed, pass `None` or a list with one result per run.
+                pass `None` or a list with a result or an exception for each run.
 
         Raises:
             LeaseLost: Another worker has taken over the run. Do not commit.
@@ -589,9 +590,15 @@ def split_results(value: object, count: int) -> Sequence[Any]:
     if isinstance(value, list | tuple):
         results = cast("Sequence[Any]", value)
         if len(results) == count:
-            return results
+            return list(map(_reject_error_class, results))
         received = f"a list of {len(results)}"
     raise Fail(f"Expected None or a list with one result per payload ({count} in this chunk), got {received}.")
+
+
+def _reject_error_class(result: Any) -> Any:
+    if isinstance(result, type) and issubclass(result, BaseException):
+        return Fail(f"Expected a result or an exception, got the class {result.__name__}. Return an instance of it.")
+    return cast("object", result)
 
 
 def _check_fraction(value: object) -> float:

@@ -91,6 +91,11 @@ def parse_order_key(partition_key: str) -> str | None:
     return "" if key == f"{limit_name(key)}=" else key
 
 
+def has_order_value(order_key: str) -> bool:
+    """Return `False` if the key's value is missing, as it is when a payload cannot be decrypted."""
+    return bool(order_key) and not order_key.endswith(f"={UNKNOWN}")
+
+
 @lru_cache(65536)
 def parse_fairness_key(partition_key: str) -> str:
     """Return the fairness key in a partition key, or `""` without fair queueing."""
@@ -361,7 +366,7 @@ class Partitions:
         order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
         order_key = None
         for spec in self._declared_keys(run.job, run.queue):
-            keys.append(self._format_key(spec, run, strict))
+            keys.append(self._format_key(spec, run, strict, ordered=spec.name == order_name))
             if spec.name == order_name:
                 order_key = keys[-1]
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
@@ -423,10 +428,14 @@ class Partitions:
         keys = {name: limit_key(name, value) for name, value in values.items() if value}
         return [key for name, key in keys.items() if name in self.settings or key in self.settings]
 
-    def _format_key(self, key: _KeySpec, run: Envelope, strict: bool) -> str:
+    def _format_key(self, key: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:
         if key.by is None:
             return key.name
-        text = _format_value(self._resolve_value(key.by, run, strict))
+        value = self._resolve_value(key.by, run, strict)
+        if value is None and ordered and isinstance(key.by, tuple):  # A missing tenant must not disable the order.
+            parts = [_format_value(self._resolve_value(name, run, strict)) for name in key.by]
+            value = "/".join(parts) if any(parts) else None
+        text = _format_value(value)
         return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"
 
     def _format_chunk_key(self, run: Envelope, strict: bool) -> str:

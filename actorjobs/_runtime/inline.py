@@ -22,7 +22,7 @@ from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
-from actorjobs._jobs.chunks import ChunkContext
+from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
@@ -110,7 +110,7 @@ async def perform_inline(
         )
         attach_journal(ctx, MemoryJournal(partial(_find_outcome, dispatcher)), options)
     if definition.chunk is not None:
-        bound = [bound]
+        bound = Payloads([bound])
         ctx = ChunkContext([ctx])
     threads = CapacityLimiter(math.inf)
     work = handle(

@@ -6,6 +6,7 @@ is one more attempt, which is never recorded. It owns the task and the timeout.
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -17,7 +18,7 @@ from actorjobs._engine.executor import Executor, classify_internal_error
 from actorjobs._engine.outcome import CallResult, classify_each
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition
-from actorjobs._jobs.chunks import ChunkContext
+from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.durable.journal import build_redactor
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
@@ -26,6 +27,8 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
 from actorjobs._worker.context import complete_attempts
 
+logger = logging.getLogger("actorjobs.worker")
+
 WITHHELD = "The message was withheld, because the chunk contained runs of other tenants."
 
 
@@ -33,6 +36,8 @@ class _Member(RunningAttempt):
     """The attempt of one run, which forwards its cancellation to the shared call."""
 
     shared: _Call | None = None
+    rejection: BaseException | None = None
+    """The error that the handler passed to `complete_in` for this run."""
 
     @property
     def is_finished(self) -> bool:
@@ -61,14 +66,27 @@ class _Member(RunningAttempt):
 
     async def confirm(self, result: CallResult) -> CallResult:
         """Return the result of the handler's `complete_in`, if it called that method."""
-        return result if self._completion is None or isinstance(result, BaseException) else await self._completion()
+        if self._completion is None:
+            return self.rejection or result
+        confirmed = await self._completion()
+        if not isinstance(result, BaseException):
+            return confirmed
+        if isinstance(confirmed, BaseException):
+            return result
+        logger.warning(
+            "Ignoring %s for run %s (%s), which has already succeeded. To fail a run, pass its error to complete_in().",
+            type(result).__name__,
+            self.claim.run_id,
+            self.claim.job,
+        )
+        return confirmed
 
 
 class _Call(RunningAttempt):
     """The call that the members share."""
 
     def join(self, members: Sequence[_Member], definition: Definition) -> None:
-        self.members = members
+        self.members = self._members = members
         self.wanted = set(members)
         """The members that have not been canceled."""
         self._results: list[str | None] = []
@@ -91,8 +109,14 @@ class _Call(RunningAttempt):
         vars(self).pop("secrets", None)
 
     async def complete_members(self, store: Store, tx: Transaction, results: Sequence[Any]) -> None:
-        self.add_results(map(self._definition.encode_result, results))
-        await complete_attempts(store, self._definition, self.members, tx, results)
+        values: dict[_Member, Any] = {}
+        for member, result in zip(self._members, results, strict=True):
+            member.rejection = result if isinstance(result, BaseException) else None
+            if member.rejection is None:
+                values[member] = result
+        self.add_results(map(self._definition.encode_result, values.values()))
+        if values:
+            await complete_attempts(store, self._definition, list(values), tx, list(values.values()))
 
     def cancel(self, reason: CancelReason) -> None:
         if self.ctx.cancel_reason is None:
@@ -141,7 +165,7 @@ class ChunkPerformer:
         call.join(members, definition)
         for member in members:
             self._executor.register(member)
-        work = runner.run(call, definition, list(payloads.values()))
+        work = runner.run(call, definition, Payloads(payloads.values()))
         outcome = await call.call(work, self._executor.variables.copy())
         has_failed = isinstance(outcome, BaseException) or outcome.outcome is not Outcome.SUCCEEDED
         if span is not None:
@@ -168,7 +192,7 @@ class ChunkPerformer:
             return results
         # Any member may also have caused the rollback of a transaction.
         return [
-            _spare(member, result) if failed or before is not after else result
+            _spare(member, result) if after is not member.rejection and (failed or after is not before) else result
             for member, result, before, after in zip(members, results, own, confirmed, strict=True)
         ]
 

@@ -32,7 +32,7 @@ from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
 from actorjobs._worker.streams.writer import StreamWriter
-from actorjobs.errors import ActorJobsError, LeaseLost, TransactionRolledBack
+from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost, TransactionRolledBack
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -197,6 +197,11 @@ class StoreBackend:
         await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
+        if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.
+            raise InvalidOption(
+                "The runs of a chunk complete together. Call ctx.complete_in(tx, results) with a result or an "
+                "exception for each run."
+            )
         await complete_attempts(self.services.store, self.definition, [self.attempt], tx, [result])
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:

@@ -27,9 +27,9 @@ from typing import Any, TypeVar
 
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
+from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._tasks import ErrorLog, wait_for_event
 from actorjobs._worker.lease import HEARTBEAT_INTERVAL, HEARTBEAT_RETRY_DELAY, Lease, LockFile, new_owner_id, new_worker
-from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import ActorJobsError, StoreUnavailable
 
 logger = logging.getLogger("actorjobs.worker")

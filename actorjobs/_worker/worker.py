@@ -20,6 +20,7 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._model.run import CancelReason
+from actorjobs._support.subprocesses import terminate_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs._worker.heartbeat import Heartbeat, VirtualHeartbeat
@@ -27,7 +28,6 @@ from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.subprocesses import terminate_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")
 

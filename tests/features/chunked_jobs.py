@@ -37,6 +37,8 @@ def process(items: list[Item], ctx: aj.JobContext) -> list[Receipt | Exception]:
             member.write_stream_sync(item.n)
     if "raise" in actions:
         raise ValueError(f"rejected {[(item.region, item.pin) for item in items]}")
+    if "sort" in actions:
+        items.sort(key=lambda item: -item.n)
     if "fail" in actions:
         raise aj.Fail("rejected")
     if "cancel" in actions:

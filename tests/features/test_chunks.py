@@ -101,6 +101,8 @@ async def test_a_shared_error_is_retried_together_and_then_alone(every_url: str,
     [
         (on_loop, "fail", "dead_lettered"),
         (on_loop, "skip", "dead_lettered"),
+        (on_loop, "sort", "dead_lettered"),
+        (in_child, "sort", "dead_lettered"),
         (on_loop, "cancel", "canceled"),
         (in_child, "exit", "dead_lettered"),
     ],
@@ -291,6 +293,21 @@ async def test_complete_in_counts_only_after_its_commit(every_url: str) -> None:
             handles = await runtime.dispatch_many(job.envelopes(make_items(second=action)))
             assert [(await runtime.runs.wait(handle.id, 60)).result for handle in handles] == results
             assert [entry.value async for entry in handles[-1].read_stream()] == ["inserting"]
+
+
+@pytest.mark.parametrize("error", [aj.Fail("rejected"), aj.Fail])
+async def test_complete_in_fails_the_runs_whose_result_is_an_error(make_runtime: MakeRuntime, error: Any) -> None:
+    async def insert(items: list[Item], ctx: aj.JobContext) -> None:
+        async with runtime.store.engine.begin() as connection:
+            with pytest.raises(aj.InvalidOption, match="complete together"):
+                await ctx.chunk[0].complete_in(connection)
+            await ctx.complete_in(connection, [error if item.action else None for item in items])
+
+    async with make_runtime(job := make_job(insert, retries=0)) as runtime:
+        handles = await runtime.dispatch_many(job.envelopes(make_items(second="reject")))
+        runs = [await runtime.runs.wait(handle.id, 60) for handle in handles]
+    assert states(runs) == ONE_DEAD
+    assert [run.attempt for run in runs] == [1] * 4
 
 
 async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

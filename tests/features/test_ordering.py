@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field
 from sqlalchemy import select
 
 import actorjobs as aj
+from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._jobs.partitions import PARKED, digest_value
 from actorjobs._store.limits import claims, order_keys, ordering
 from actorjobs._store.schema.tables import runs
@@ -229,6 +230,42 @@ async def test_adding_and_removing_ordered(make_runtime: MakeRuntime, every_url:
         await wait_until_parked(runtime, 5)
     async with make_runtime(plain, store=every_url):
         await until(lambda: len(done) == 5)
+
+
+async def test_runs_without_a_tenant_are_ordered_too(sqlite_url: str) -> None:
+    job = declare(aj.Ordered(by=("tenant", "account")))
+    async with JobHarness(job, store=sqlite_url) as harness:
+        await harness.runtime.dispatch_many([job.envelope("A", trouble="retry"), job.envelope("B")])
+        await harness.advance(2 * HOUR)
+    assert done == ["A", "B"]
+
+
+async def test_changing_the_values_of_a_key_keeps_the_order(
+    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock
+) -> None:
+    async with make_runtime(apply, store=every_url, clock=clock) as runtime:
+        await runtime.dispatch_many([apply.envelope("A", trouble="retry"), apply.envelope("B")])
+        await clock.advance(1)
+    changed = declare(aj.Ordered(by=lambda payload: f"eu-{payload['account']}", key="account"))
+    async with make_runtime(changed, store=every_url, clock=clock):
+        await changed.dispatch("C")
+        await clock.advance(2 * HOUR)
+    assert done == ["A", "B", "C"]
+
+
+async def test_a_worker_without_the_encryption_key_keeps_the_order(
+    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock
+) -> None:
+    job = declare(aj.Ordered(by=lambda payload: payload["account"], key="account"))
+    new, old = (make_runtime(job, store=every_url, clock=clock, encryption=aj.Keys(aj.Keys.generate())) for _ in "12")
+    async with new.client():
+        await job.dispatch("A")
+    async with old:
+        await clock.advance(2.5 * MISSING_KEY_DELAY)
+    async with new:
+        await job.dispatch("B")
+        await clock.advance(2 * HOUR)
+    assert done == ["A", "B"]
 
 
 async def test_idle_worker_notices_a_canceled_head(make_runtime: MakeRuntime, every_url: str) -> None:

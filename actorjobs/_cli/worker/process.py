@@ -22,9 +22,9 @@ from actorjobs._isolation.forking import flush_files
 from actorjobs._isolation.parent.fork_server import prefork
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._store import redact_store_url
+from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
-from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry.setup import Telemetry, configure, is_disabled

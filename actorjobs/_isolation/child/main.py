@@ -38,7 +38,7 @@ from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
 from actorjobs._jobs import Actor, Definition, DurableContext, JobContext, get_definition
-from actorjobs._jobs.chunks import ChunkContext
+from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
@@ -281,7 +281,7 @@ class Child:
             ]
         except PayloadInvalid as error:
             return error
-        bound = payloads if ctx.chunk else payloads[0]
+        bound = Payloads(payloads) if ctx.chunk else payloads[0]
         return await handle(definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread)
 
 

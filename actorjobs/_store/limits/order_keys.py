@@ -7,9 +7,9 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, and_, or_, select
+from sqlalchemy import CompoundSelect, Connection, and_, or_, select
 
-from actorjobs._jobs.partitions import parse_order_key
+from actorjobs._jobs.partitions import has_order_value, parse_order_key
 from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
@@ -56,7 +56,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         return not run_ids or self._assign(connection, run_ids, syntax.skip_locked)
 
     async def backfill(self) -> None:
-        """Assign keys to the runs that were partitioned or started before `Ordered` applied.
+        """Assign keys to the runs that were partitioned or started before `Ordered` applied or changed.
 
         The horizon does not cover these runs, because finding them takes a full scan.
         """
@@ -78,16 +78,30 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
             for scope, name in scopes
         )
         has_entered = or_(runs.c.partition_key != "", runs.c.attempt > 0, key.is_not(None))
-        query = select(runs.c.id, runs.c.inserted_at).where(
-            runs.c.namespace == self._context.namespace,
-            runs.c.available_at < BLOCKED_UNTIL,
-            has_entered,
-            or_(*outdated),
-        )
-        unfinished = query.where(as_indexed(WAITING_SQL)).union_all(query.where(as_indexed(RUNNING_SQL)))
-        return list(connection.scalars(unfinished.order_by("inserted_at")))
 
-    def _assign(self, connection: Connection, run_ids: Sequence[str], lock: str) -> bool:
+        def select_unfinished(*conditions: Any) -> CompoundSelect[Any]:
+            query = select(runs.c.id, key, runs.c.inserted_at).where(
+                runs.c.namespace == self._context.namespace,
+                runs.c.available_at < BLOCKED_UNTIL,
+                has_entered,
+                or_(*conditions),
+            )
+            unfinished = query.where(as_indexed(WAITING_SQL)).union_all(query.where(as_indexed(RUNNING_SQL)))
+            return unfinished.order_by("inserted_at")
+
+        # A key can also keep its name but change its values, which the oldest runs reveal.
+        ordered = select_unfinished(*(scope for scope, _ in scopes))
+        stored: dict[str, str | None] = {row[0]: row[1] for row in connection.execute(ordered.limit(BATCH_SIZE))}
+        if not stored:
+            return []
+        current = self._compute_keys(connection, list(stored), "")
+        has_changed = any(
+            has_order_value(new) and stored[run_id] not in (None, new) for new, ids in current.items() for run_id in ids
+        )
+        return list(connection.scalars(ordered if has_changed else select_unfinished(*outdated)))
+
+    def _compute_keys(self, connection: Connection, run_ids: Sequence[str], lock: str) -> dict[str, list[str]]:
+        """Return the IDs of the runs, grouped by the key that the current code gives them."""
         context = self._context
         syntax = context.dialect.syntax
         query = f"""SELECT queue, id, job, version, tenant, priority, payload FROM actorjobs_runs
@@ -101,8 +115,13 @@ WHERE {syntax.in_ids} ORDER BY id {lock}"""
             with suppress_instrumentation(suppress=False):  # `by=` may call application code.
                 partition_key = context.partitions.compute_key(run, strict=False)
             by_key.setdefault(parse_order_key(partition_key) or "", []).append(run_id)
+        return by_key
+
+    def _assign(self, connection: Connection, run_ids: Sequence[str], lock: str) -> bool:
+        syntax = self._context.dialect.syntax
+        by_key = self._compute_keys(connection, run_ids, lock)
         update = f"""UPDATE actorjobs_runs SET {SET_ORDER_KEY_SQL},
   partition_key = CASE WHEN {RUNNING_SQL} THEN partition_key ELSE '' END WHERE {syntax.in_ids}"""
         for key, ids in by_key.items():
             connection.execute(statement(syntax, update), {"order_key": key, "ids": syntax.pack_ids(ids)})
-        return bool(rows)
+        return bool(by_key)

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partitions import PARKED, parse_limit_keys, parse_order_key
+from actorjobs._jobs.partitions import PARKED, has_order_value, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope
 from actorjobs._store.schema.columns import EPOCH, read_id
@@ -75,6 +75,7 @@ GROUP BY partition_key"""
 SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = :order_key THEN order_rank
   WHEN state = 'running' THEN {OrderRank.STARTED}
   WHEN order_key IS NULL AND attempt > 0 AND first_inserted_at IS NULL THEN {OrderRank.ATTEMPTED}
+  WHEN order_key IS NOT NULL AND order_rank < {OrderRank.WAITING} THEN {OrderRank.ATTEMPTED}
   ELSE {OrderRank.WAITING} END, order_key = :order_key"""
 """The assignments that add a run to the order of a key, unless it has that key."""
 
@@ -166,6 +167,9 @@ LIMIT :most {skipping}""")
         self._assign = self._text(f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {syntax.in_ids}")
         self._assign_ordered = self._text(
             f"UPDATE actorjobs_runs SET partition_key = :partition_key, {SET_ORDER_KEY_SQL} WHERE {syntax.in_ids}"
+        )
+        self._add_order_key = self._text(
+            f"UPDATE actorjobs_runs SET {SET_ORDER_KEY_SQL} WHERE {syntax.in_ids} AND order_key IS NULL"
         )
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
@@ -297,7 +301,12 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         """Move runs into a partition."""
         order_key = parse_order_key(partition_key)
         values = {"ids": self._syntax.pack_ids(run_ids), "partition_key": partition_key, "order_key": order_key}
-        connection.execute(self._assign if order_key is None else self._assign_ordered, values)
+        if order_key is not None and has_order_value(order_key):
+            connection.execute(self._assign_ordered, values)
+            return
+        connection.execute(self._assign, values)
+        if order_key is not None:  # A worker that cannot read the payload must not take a run out of its order.
+            connection.execute(self._add_order_key, values)
 
     def keys(
         self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
