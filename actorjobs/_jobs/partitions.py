@@ -432,8 +432,8 @@ class Partitions:
         if key.by is None:
             return key.name
         value = self._resolve_value(key.by, run, strict)
-        if value is None and ordered and isinstance(key.by, tuple):  # A missing tenant must not disable the order.
-            parts = [_format_value(self._resolve_value(name, run, strict)) for name in key.by]
+        if value is None and ordered:  # A missing tenant must not disable the order.
+            parts = [_format_value(self._resolve_value(name, run, strict)) for name in field_names(key.by)]
             value = "/".join(parts) if any(parts) else None
         text = _format_value(value)
         return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"

@@ -8,9 +8,7 @@ import types
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import reduce
 from inspect import Parameter
-from operator import or_
 from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel
@@ -216,8 +214,9 @@ def _read_chunk_result(annotation: Any) -> Any:
             f"With chunk=, the result type must be None, list[Result], or list[Result | Exception], got {annotation}."
         )
     members = get_args(item) if get_origin(item) in (Union, types.UnionType) else (item,)
-    results = [member for member in members if not (isinstance(member, type) and issubclass(member, BaseException))]
-    return reduce(or_, results or [types.NoneType])
+    results = tuple(member for member in members if BaseException not in getattr(member, "__mro__", ()))
+    union: Any = Union
+    return union[results] if results else types.NoneType
 
 
 def _item_type(annotation: Any) -> Any:

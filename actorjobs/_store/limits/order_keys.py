@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import CompoundSelect, Connection, and_, or_, select
+from sqlalchemy import Connection, and_, or_, select
 
 from actorjobs._jobs.partitions import has_order_value, parse_order_key
 from actorjobs._model.run import BLOCKED_UNTIL
@@ -79,7 +79,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         )
         has_entered = or_(runs.c.partition_key != "", runs.c.attempt > 0, key.is_not(None))
 
-        def select_unfinished(*conditions: Any) -> CompoundSelect[Any]:
+        def select_unfinished(*conditions: Any) -> Any:
             query = select(runs.c.id, key, runs.c.inserted_at).where(
                 runs.c.namespace == self._context.namespace,
                 runs.c.available_at < BLOCKED_UNTIL,
