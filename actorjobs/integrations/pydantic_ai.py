@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
@@ -170,6 +171,7 @@ class _AgentRun:
     uses: Counter[str] = field(default_factory=Counter[str])
     running: set[str] = field(default_factory=set[str])
     cancellation: RunCanceled | None = None
+    response: object = None
 
 
 _agent_run: ContextVar[_AgentRun | None] = ContextVar("actorjobs_agent_run", default=None)
@@ -251,7 +253,10 @@ class _Backend(durable_exec.JournalCallableOperationBackend[None]):
 
         try:
             name = ":".join(str(label) for label in (name, *cache_key) if label)
-            return await _perform(name, lambda ctx, name: ctx.step(name, _classify_errors, call))
+            result = await _perform(name, lambda ctx, name: ctx.step(name, _classify_errors, call))
+            if isinstance(operation_id, durable_exec.ModelRequestId) and (run := _agent_run.get()):
+                run.response = result
+            return result
         except StepFailed as error:
             if isinstance(operation_id, durable_exec.ModelRequestId) and error.matches(ModelAPIError):
                 raise _ModelFailed(operation_id.model_name, str(error)) from error
@@ -298,6 +303,8 @@ class _Waiter(durable_exec.ExternalEventWaiter):
                 raise durable_exec.ExternalEventError(f"The wait timed out after {timeout}.")
             return received.value
 
+        if run := _agent_run.get():  # A repeated model request may reuse call IDs with other arguments.
+            name += ":" + sha256(json.dumps(run.response, sort_keys=True).encode()).hexdigest()[:16]
         return cast("JsonValue", await _perform(f"{self.agent}__{name}", ask_and_wait))
 
 
