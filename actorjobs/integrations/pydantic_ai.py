@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, is_dataclass, replace
 from datetime import timedelta
 from hashlib import sha256
 from inspect import CORO_CREATED, getcoroutinestate, iscoroutine
 from typing import Any, TypeVar, cast
 
-from pydantic import JsonValue
+from pydantic import BaseModel, JsonValue
 from pydantic_ai import AgentRunResult, FallbackExceptionGroup, ModelAPIError, RunContext, durable_exec
 from pydantic_ai.capabilities import WrapRunHandler
 
@@ -22,6 +21,7 @@ from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.context import BranchGroup, DurableContext, get_journal
 from actorjobs._jobs.durable.libraries import borrow_branch, find_branch_context, number_use, run_branch_sync
 from actorjobs._jobs.durable.steps import StepTry
+from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs.errors import ContextMissing, Fail, InvalidOption, RetryLater, RunCanceled, StepFailed, describe
 
 __all__ = ["Durability", "run_sync"]
@@ -171,7 +171,8 @@ class _AgentRun:
     uses: Counter[str] = field(default_factory=Counter[str])
     running: set[str] = field(default_factory=set[str])
     cancellation: RunCanceled | None = None
-    response: object = None
+    has_new_response: bool = False
+    """Whether this attempt has called the model, so that no later call can be on record."""
 
 
 _agent_run: ContextVar[_AgentRun | None] = ContextVar("actorjobs_agent_run", default=None)
@@ -209,6 +210,31 @@ async def _perform(name: str, operation: Callable[[DurableContext[Any], str], Aw
         run.running.remove(name)
 
 
+def _check_replay(name: str) -> None:
+    """Reject a recorded result or approval that belongs to another model response."""
+    run = _agent_run.get()
+    if run is not None and run.has_new_response:
+        get_journal(run.ctx).gate.refuse(
+            f"{name!r} was recorded for an earlier model response, but the model has been called again, probably "
+            "because a deploy renamed its step. Restore the agent's configuration before you retry the run."
+        )
+
+
+def _find_hidden_fields(value: Any) -> Iterator[str]:
+    """Yield the names of the fields with `repr=False` in an application's values."""
+    children: Iterable[Any] = ()
+    if isinstance(value, BaseModel) or (is_dataclass(value) and not isinstance(value, type)):
+        if not type(value).__module__.startswith("pydantic_ai."):
+            yield from no_repr_fields(type(value))
+        children = getattr(value, "__dict__", {}).values()
+    elif isinstance(value, dict):
+        children = cast("dict[Any, Any]", value).values()
+    elif isinstance(value, list | tuple):
+        children = cast("Iterable[Any]", value)
+    for child in children:
+        yield from _find_hidden_fields(child)
+
+
 class _Identity(durable_exec.CacheIdentity[Any]):
     """The labels that distinguish concurrent operations, whose order varies by attempt."""
 
@@ -227,7 +253,14 @@ class _Backend(durable_exec.JournalCallableOperationBackend[None]):
     def bind(
         self, operation: durable_exec.DurableOperation[Any, Any, Any]
     ) -> durable_exec.BoundDurableOperation[Any, Any, Any]:
-        return super().bind(replace(operation, cache_identity=_Identity()))
+        async def handler(params: Any) -> Any:
+            result = await operation.handler(params)
+            # The step receives only JSON, which no longer shows which fields are secret.
+            if isinstance(current := effect_scope.get(), StepTry):
+                current.hidden_fields |= frozenset(_find_hidden_fields(result))
+            return result
+
+        return super().bind(replace(operation, handler=handler, cache_identity=_Identity()))
 
     def execution_attempt(self) -> int:
         current = effect_scope.get()
@@ -254,15 +287,17 @@ class _Backend(durable_exec.JournalCallableOperationBackend[None]):
         try:
             name = ":".join(str(label) for label in (name, *cache_key) if label)
             result = await _perform(name, lambda ctx, name: ctx.step(name, _classify_errors, call))
-            if isinstance(operation_id, durable_exec.ModelRequestId) and (run := _agent_run.get()):
-                run.response = result
-            return result
         except StepFailed as error:
             if isinstance(operation_id, durable_exec.ModelRequestId) and error.matches(ModelAPIError):
                 raise _ModelFailed(operation_id.model_name, str(error)) from error
             raise
         finally:
             durable_exec.record_durable_unit(executed=has_executed)
+        if isinstance(operation_id, durable_exec.ModelRequestId) and (run := _agent_run.get()):
+            run.has_new_response |= has_executed
+        elif isinstance(operation_id, durable_exec.ToolsetCallToolId) and not has_executed:
+            _check_replay(name)
+        return result
 
 
 async def _classify_errors(body: Callable[..., Awaitable[object]], *args: object) -> Any:
@@ -294,7 +329,10 @@ class _Waiter(durable_exec.ExternalEventWaiter):
                     "messages. Remove messages=, or run the agent in a child run."
                 )
             # Each wait has its own message name, so a late or repeated answer cannot approve another call.
-            message = await ctx.step(f"{name}.token", _generate_message_name)
+            new_message = f"answer-{secrets.token_hex(16)}"
+            message = await ctx.step(f"{name}.token", _echo, new_message)
+            if message != new_message:
+                _check_replay(name)
             answer = await ctx.step(f"{name}.ask", _classify_errors, ask, f"{ctx.run_id}/{message}")
             if answer is not None:
                 return answer
@@ -303,10 +341,8 @@ class _Waiter(durable_exec.ExternalEventWaiter):
                 raise durable_exec.ExternalEventError(f"The wait timed out after {timeout}.")
             return received.value
 
-        if run := _agent_run.get():  # A repeated model request may reuse call IDs with other arguments.
-            name += ":" + sha256(json.dumps(run.response, sort_keys=True).encode()).hexdigest()[:16]
         return cast("JsonValue", await _perform(f"{self.agent}__{name}", ask_and_wait))
 
 
-async def _generate_message_name() -> str:
-    return f"answer-{secrets.token_hex(16)}"
+async def _echo(value: str) -> str:
+    return value

@@ -106,6 +106,8 @@ class StepTry:
         self.recorded: Entry | None = None
         """The entry that `record_step_in` wrote, if the step called it."""
         self.watchdog: Timer | None = None
+        self.hidden_fields = frozenset[str]()
+        """The secret fields of a result that its type does not declare."""
         self._state: dict[str, Any] | None = None
         self._effects: dict[str, int] = {}
         self._stream_source: Source | None = None
@@ -207,7 +209,7 @@ class StepTry:
             failures=draft.failures,
             result=returns.with_limit(ContextInternals(self.journal.ctx).max_size).encode(returns.conform(value))[1],
             error=draft.error,
-            hidden_fields=hidden_fields_of(returns),
+            hidden_fields=hidden_fields_of(returns, self.hidden_fields),
             started_at=draft.started_at,
         )
 

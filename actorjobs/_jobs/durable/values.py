@@ -33,9 +33,9 @@ def type_codec(annotation: Any) -> codec.TypeCodec:
 
 
 @lru_cache(1000)
-def hidden_fields_of(kind: codec.TypeCodec) -> str | None:
+def hidden_fields_of(kind: codec.TypeCodec, extra: frozenset[str] = frozenset()) -> str | None:
     """Return the names of a type's secret fields, in their stored form."""
-    return encode_names(kind.secret_names | no_repr_fields(kind.annotation))
+    return encode_names(kind.secret_names | no_repr_fields(kind.annotation) | extra)
 
 
 def encode_names(names: Iterable[str]) -> str | None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
     ModelHTTPError,
@@ -84,6 +84,42 @@ async def test_repeated_answer_does_not_approve_the_next_call(sqlite_url: str) -
             await decide(harness.runtime, token)
         await harness.advance(days=4)
         assert (await handle.run()).result == "REFUND1 denied"
+
+
+@pytest.mark.parametrize("prompt", ["refund{}", "item{}, refund"])
+async def test_a_new_response_inherits_no_approval_or_result(sqlite_url: str, prompt: str) -> None:
+    async def consume(_ctx: Any, events: Any) -> None:
+        async for _ in events:
+            pass
+
+    old = define(build_handler(build_agent(), prompt.format(7)))
+    new = define(build_handler(build_agent(event_stream_handler=consume), prompt.format(999)))
+    async with aj.Runtime(store=sqlite_url, jobs=[old]):
+        handle = await old.dispatch()
+        await until(lambda: questions)
+    done.clear()
+    async with aj.Runtime(store=sqlite_url, jobs=[new]) as runtime:
+        with suppress(aj.RunStateConflict):  # A run that was not suspended yet may already have failed.
+            await decide(runtime, *questions)
+        run = await runtime.runs.wait(handle.id, TIMEOUT_SECONDS)
+    assert "recorded for an earlier model response" in run.errors[-1].message
+    assert done == ["model 0"]
+
+
+async def test_secret_fields_of_a_tool_result_are_redacted(sqlite_url: str) -> None:
+    class Card(BaseModel):
+        number: str = Field(repr=False)
+
+    async def list_cards() -> Any:
+        return [Card(number="4242-4242")]
+
+    async def handler(ctx: aj.DurableContext) -> None:
+        agent = Agent("test", name="cards", tools=[list_cards], capabilities=[Durability()])
+        raise aj.Fail((await agent.run("List my cards.")).output)
+
+    message = (await run_to_completion(sqlite_url, handler)).error.message
+    assert "number" in message
+    assert "4242" not in message
 
 
 async def test_retry_asks_again_after_an_invalid_answer(sqlite_url: str) -> None:
