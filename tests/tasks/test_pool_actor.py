@@ -37,11 +37,14 @@ class Harness:
         self.clock = clock
         self.actor = PoolActor(
             name="work/1",
+            index=0,
             claims=self.claims,
             perform=self.perform,
             release=self.claims.put_nowait,
             load=self.load,
             make=lambda: UserActor(self),
+            isolated=False,
+            predecessors=(),
             start_error=self.last_error,
             clock=clock,
         )
