@@ -27,7 +27,7 @@ class Payloads(list[Any]):
             "Work on a copy, and return the results in the original order."
         )
 
-    append = clear = extend = insert = pop = remove = reverse = sort = _reject_change
+    append = clear = extend = insert = pop = remove = reverse = sort = _reject_change  # pyright: ignore[reportAssignmentType]
     __setitem__ = __delitem__ = _reject_change
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition
 from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.durable.journal import build_redactor
-from actorjobs._model.claims import Claim, Settlement
+from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._model.transaction import Transaction
@@ -29,6 +29,8 @@ from actorjobs._worker.context import complete_attempts
 
 logger = logging.getLogger("actorjobs.worker")
 
+PREPARE_SECONDS = 3.0
+"""The time limit for preparing a call. Claims that do not start soon count as orphaned."""
 WITHHELD = "The message was withheld, because the chunk contained runs of other tenants."
 
 
@@ -67,7 +69,7 @@ class _Member(RunningAttempt):
     async def confirm(self, result: CallResult) -> CallResult:
         """Return the result of the handler's `complete_in`, if it called that method."""
         if self._completion is None:
-            return self.rejection or result
+            return result if self.rejection is None else self.rejection
         confirmed = await self._completion()
         if not isinstance(result, BaseException):
             return confirmed
@@ -134,21 +136,28 @@ class ChunkPerformer:
 
     async def __call__(self, claim: Claim, slot: Slot) -> list[Settlement]:
         definition = self._services.registry.jobs[claim.job]
-        attempts = [await self._executor.begin(run, slot, _Member) for run in (claim, *claim.followers)]
+        runs = (claim, *claim.followers)
+        clock = self._services.clock
+        deadline = clock.monotonic() + PREPARE_SECONDS
         payloads: dict[_Member, Any] = {}
         results: dict[_Member, AttemptResult] = {}
-        for attempt in attempts:
+        for run in runs:
+            attempt = await self._executor.begin(run, slot, _Member)
             try:
                 await self._executor.prepare(attempt)
-                run = attempt.claim
                 payloads[attempt] = definition.decode_payload(run.payload, run.constructor_args, version=run.version)
             except Exception as error:
-                results[attempt] = classify_internal_error(attempt.claim, error)
+                results[attempt] = classify_internal_error(run, error)
+            if clock.monotonic() >= deadline:
+                break
         if payloads:
-            results |= zip(payloads, await self._call(payloads, definition, slot), strict=True)
-        return [await self._executor.finish(attempt, results[attempt]) for attempt in attempts]
+            results |= zip(payloads, await self._call(payloads, list(results), definition, slot), strict=True)
+        settlements = [await self._executor.finish(attempt, result) for attempt, result in results.items()]
+        return [*settlements, *map(release_claim, runs[len(results) :])]
 
-    async def _call(self, payloads: Mapping[_Member, Any], definition: Definition, slot: Slot) -> list[AttemptResult]:
+    async def _call(
+        self, payloads: Mapping[_Member, Any], excluded: Sequence[_Member], definition: Definition, slot: Slot
+    ) -> list[AttemptResult]:
         members = list(payloads)
         clock = self._services.clock
         tracer = self._services.tracer
@@ -163,7 +172,9 @@ class ChunkPerformer:
             complete_all=partial(call.complete_members, self._services.store),
         )
         call.join(members, definition)
-        for member in members:
+        for member in excluded:  # These settle with the others, and would count as orphaned until then.
+            member.ctx = getattr(member, "ctx", call.ctx)
+        for member in (*members, *excluded):
             self._executor.register(member)
         work = runner.run(call, definition, Payloads(payloads.values()))
         outcome = await call.call(work, self._executor.variables.copy())
@@ -172,7 +183,7 @@ class ChunkPerformer:
             span.end_call(failed=has_failed)
         results = await self._conclude(members, outcome, definition, failed=has_failed)
         call.add_results(result.value for result in results)
-        return _withhold_shared_errors(members, results)
+        return _withhold_shared_errors(members, results, failed=has_failed)
 
     async def _conclude(
         self, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
@@ -205,14 +216,17 @@ def _spare(member: _Member, result: AttemptResult) -> AttemptResult:
     return AttemptResult(outcome=Outcome.INTERRUPTED, error=result.error, is_suspect=True)
 
 
-def _withhold_shared_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> list[AttemptResult]:
+def _withhold_shared_errors(
+    members: Sequence[_Member], results: Sequence[AttemptResult], *, failed: bool
+) -> list[AttemptResult]:
     """Keep only the class of an error that several tenants share, as it may quote any of them."""
+    is_shared = failed and len({member.claim.tenant for member in members}) > 1
     tenants = defaultdict[ErrorInfo | None, set[str | None]](set)
     for member, result in zip(members, results, strict=True):
         tenants[result.error].add(member.claim.tenant)
     return [
         replace(result, error=ErrorInfo(name=result.error.name, message=WITHHELD, frames=result.error.frames))
-        if result.error is not None and len(tenants[result.error]) > 1
+        if result.error is not None and (is_shared or len(tenants[result.error]) > 1)
         else result
         for result in results
     ]

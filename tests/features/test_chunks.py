@@ -131,8 +131,14 @@ async def test_an_invalid_payload_is_left_out(sqlite_url: str) -> None:
 
     async with aj.Runtime(store=sqlite_url, namespace="old", queues={"default": 1}).client() as client:
         ids = [handle.id for handle in await client.dispatch_many(make_job().envelopes(make_items()))]
-    job = make_job(version=2, upcast=upcast)
-    async with aj.Runtime(store=sqlite_url, namespace="old", jobs=[job]) as runtime:
+
+    def check_running(items: list[Item], ctx: aj.JobContext) -> list[Receipt | Exception]:
+        assert runtime._session.worker.executor.running.keys() == set(ids)  # Any other claim is released as orphaned.
+        return process(items, ctx)
+
+    job = make_job(check_running, version=2, upcast=upcast, retries=0)
+    runtime = aj.Runtime(store=sqlite_url, namespace="old", jobs=[job])
+    async with runtime:
         runs = [await runtime.runs.wait(run_id, 60) for run_id in ids]
     assert states(runs) == ONE_DEAD
     assert calls(runs) == [[0, 2, 3]]
@@ -308,6 +314,15 @@ async def test_complete_in_fails_the_runs_whose_result_is_an_error(make_runtime:
         runs = [await runtime.runs.wait(handle.id, 60) for handle in handles]
     assert states(runs) == ONE_DEAD
     assert [run.attempt for run in runs] == [1] * 4
+
+
+async def test_runs_that_are_not_prepared_in_time_are_released(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._worker.chunks.PREPARE_SECONDS", 0)
+    runs = await perform(sqlite_url, on_loop, on_loop.envelopes(make_items()))
+    assert calls(runs) == [[0], [1], [2], [3]]
+    assert [run.failures for run in runs] == [0] * 4
 
 
 async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -91,7 +91,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
 
         # A key can also keep its name but change its values, which the oldest runs reveal.
         ordered = select_unfinished(*(scope for scope, _ in scopes))
-        stored: dict[str, str | None] = {row[0]: row[1] for row in connection.execute(ordered.limit(BATCH_SIZE))}
+        stored: dict[str, str | None] = {row.id: row.order_key for row in connection.execute(ordered.limit(BATCH_SIZE))}
         if not stored:
             return []
         current = self._compute_keys(connection, list(stored), "")
