@@ -26,6 +26,7 @@ PUBLISHED = (
     "docs/reference/asyncapi.yaml",
     "examples/nodejs/*.*",
     "examples/documents/*.py",
+    "examples/support_agent/*.py",
     "compose.yaml",
 )
 CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"

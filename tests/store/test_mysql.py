@@ -259,6 +259,10 @@ RUN_INDEXES = {
     "actorjobs_runs_expiring": ["namespace", "state", "expires_at"],
     "actorjobs_runs_key": ["namespace", "idempotency_key", "tenant", "job"],
     "actorjobs_runs_listed": ["namespace", "state", "id", "error_group"],
+    "actorjobs_runs_order": [
+        *("namespace", "order_key", "finished_at"),
+        *("order_rank", "available_at", "inserted_at", "insert_seq", "id"),
+    ],
     "actorjobs_runs_owned": ["claimed_by", "state"],
     "actorjobs_runs_parent": ["parent", "id"],
     "actorjobs_runs_poison": ["namespace", "queue", "lost_attempts"],
