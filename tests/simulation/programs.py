@@ -102,8 +102,12 @@ class Writer:
         at = self.reference.now + seconds
         run = Run(label=label, kind=kind, is_bad=bad > 3, at=at, after=before, tenant=tenant)
         self.runs[label] = self.reference.add(run, batch)
-        job = f"{kind}.options({', '.join(options)})" if options else kind
+        # These jobs must do the same work as a plain job, so the reference does not distinguish them.
+        name = ("work", "chunked", "chunked", "ordered")[len(self.runs) % 4] if kind == "work" else kind
+        job = f"{name}.options({', '.join(options)})" if options else name
         arguments = f'"{label}", bad=True' if bad > 3 else f'"{label}"'
+        if name == "chunked":
+            arguments = f"Work(label={arguments})"
         if key and not other and not seconds:
             self._keys[label] = f"{job}.dispatch({arguments})"
         return f"{label} = await " + (

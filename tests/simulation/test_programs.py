@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
+from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest, ClaimResult
@@ -57,6 +58,24 @@ def _work(label: str, bad: bool) -> dict[str, str]:
 
 @aj.job("model:work", retry=ONCE)
 async def work(label: str, bad: bool = False) -> dict[str, str]:
+    return _work(label, bad)
+
+
+class Work(BaseModel):
+    label: str
+    bad: bool = False
+
+
+@aj.job("model:chunked", retry=ONCE, chunk=aj.Chunk(3))
+async def chunked(items: list[Work]) -> list[dict[str, str]]:
+    if any(item.bad for item in items) and not is_fixed:
+        raise ValueError("The whole call fails.")
+    return [_work(item.label, item.bad) for item in items]
+
+
+@aj.job("model:ordered", retry=ONCE, limits=aj.Ordered(by="tenant", key="order"))
+async def ordered(ctx: aj.JobContext, label: str, bad: bool = False) -> dict[str, str]:
+    await ctx.write_stream(label)
     return _work(label, bad)
 
 
@@ -114,7 +133,7 @@ async def unique_call(ctx: aj.JobContext, label: str, key: str = "k") -> None:
     _run_callback(ctx, label)
 
 
-JOBS = (work, slow, fragile, once, latest, follow, load, call, unique_call)
+JOBS = (work, chunked, ordered, slow, fragile, once, latest, follow, load, call, unique_call)
 
 
 class Player:

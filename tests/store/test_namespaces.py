@@ -21,7 +21,7 @@ from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.schema.columns import Serial, UtcDateTime
-from actorjobs._store.schema.tables import WAITING_FOR_RUN, identity, metadata, runs, steps, waits
+from actorjobs._store.schema.tables import WAITING_FOR_RUN, identity, metadata, runs, steps, streams, waits
 from actorjobs._store.workflows.inbox import Message
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from tests.store.conformance import OpenStore, StoreSuite
@@ -67,6 +67,7 @@ async def populate(store: Store) -> None:
         )
         entry = Entry("wait", "wait")._asdict()
         await connection.execute(insert(steps).values(**entry, run_id=parent, attempt=1, at=LONG_AGO))
+        await connection.execute(insert(streams).values(run_id=child, last_id=0, seq=1, generation=0, value="[[],[]]"))
         for table, rows in (await connection.run_sync(read_rows)).items():
             if not rows:
                 await connection.execute(insert(table).values(filler_row(table)))
