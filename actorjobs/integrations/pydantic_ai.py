@@ -228,7 +228,7 @@ def _find_hidden_fields(value: Any) -> Iterator[str]:
             yield from no_repr_fields(type(value))
         children = getattr(value, "__dict__", {}).values()
     elif isinstance(value, dict):
-        children = cast("dict[Any, Any]", value).values()
+        children = cast("dict[object, object]", value).values()
     elif isinstance(value, list | tuple):
         children = cast("Iterable[Any]", value)
     for child in children:
