@@ -172,7 +172,7 @@ class _AgentRun:
     running: set[str] = field(default_factory=set[str])
     cancellation: RunCanceled | None = None
     has_new_response: bool = False
-    """Whether this attempt has called the model, so that no later call can be on record."""
+    """Whether this attempt has called the model, so that no later call can be recorded yet."""
 
 
 _agent_run: ContextVar[_AgentRun | None] = ContextVar("actorjobs_agent_run", default=None)

@@ -111,8 +111,9 @@ show("postgresql", gssencmode="disable")
     ]
 
 
-def test_jobs(tmp_path: Path) -> None:
-    run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases")
+@pytest.mark.parametrize("cases", ["job_cases", "durable_cases", "transaction_cases"])
+def test_jobs(tmp_path: Path, cases: str) -> None:
+    run_cases(f"sqlite:///{tmp_path}/django.db", cases)
 
 
 @pytest.mark.long
