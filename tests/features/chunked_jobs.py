@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import time
 from pathlib import Path
@@ -99,6 +100,12 @@ class Model(aj.Actor):
 
     async def on_stop(self) -> None:
         record("stop", self)
+
+
+class LargeModel(Model):
+    async def on_start(self) -> None:
+        await super().on_start()
+        self.weights = mmap.mmap(-1, 5 * 1024**3, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ)
 
 
 class KeptModel(Model):

@@ -69,6 +69,11 @@ async def test_a_crash_costs_one_attempt_and_one_start(make_runtime: MakeRuntime
         assert len(events("start")) == 3
 
 
+async def test_a_model_does_not_count_as_leaked_memory(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(generate, queues=isolated(jobs.LargeModel, isolation=aj.Process(memory=8 * 1024**3))):
+        assert await call() == await call()
+
+
 @pytest.mark.parametrize("isolation", ["process", None])
 @pytest.mark.parametrize(("kind", "starts"), [(Model, 2), (KeptModel, 1)])
 async def test_restart_on_cancel(make_runtime: MakeRuntime, kind: Any, starts: int, isolation: Any) -> None:

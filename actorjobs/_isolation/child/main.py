@@ -158,11 +158,12 @@ class Child:
                 actor.app = self._app
                 actor.index = message["index"]
                 await call_with_hooks(actor.on_start)
+                self._limits.measure_baseline()
                 self._actor = actor
                 is_alive = True
             else:
                 is_alive = self._actor is not None and bool(await self._actor.is_alive())
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             report_start_failure(self._pipe, error, kind="actor")
         else:
             self._pipe.send({"kind": "actor", "is_alive": is_alive})

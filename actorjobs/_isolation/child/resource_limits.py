@@ -33,8 +33,7 @@ class ResourceLimits:
         Raises:
             InvalidOption: The process already uses at least the memory limit.
         """
-        self._baseline_memory = _read_address_space()
-        self._baseline_files = _count_open_files()
+        self.measure_baseline()
         if self._memory is not None:
             if self._baseline_memory >= self._memory:
                 raise InvalidOption(
@@ -44,6 +43,11 @@ class ResourceLimits:
             _lower_limit(resource.RLIMIT_AS, self._memory)
         if self._files is not None:
             _lower_limit(resource.RLIMIT_NOFILE, self._files)
+
+    def measure_baseline(self) -> None:
+        """Record the current usage, which `is_near_limit` does not count as leaked."""
+        self._baseline_memory = _read_address_space()
+        self._baseline_files = _count_open_files()
 
     def apply_cpu(self) -> None:
         """Allow another `cpu` seconds of CPU time, rounded up to a whole second."""
