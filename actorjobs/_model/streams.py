@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from bisect import bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, Final, NamedTuple
+from operator import attrgetter, itemgetter
+from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
@@ -26,14 +28,16 @@ class StreamEntry:
         id: The position in the stream, starting at 1. Pass it as `after` to resume.
         step: The name of the step that wrote the value, or `None` outside a step.
         value: The JSON value, or `None` for a reset.
-        is_reset: Whether to discard all earlier values with the same `step`, because a
-            retry has replaced them. Any that are still valid follow as new entries.
+        is_reset: Whether a retry has retracted values. Discard the values that have the
+            same `step` and an ID greater than `keep_through`.
+        keep_through: For a reset, the ID up to which values stay. Otherwise, it is 0.
     """
 
     id: int
     step: str | None
     value: Any
     is_reset: bool = False
+    keep_through: int = 0
 
 
 class Source(NamedTuple):
@@ -55,6 +59,7 @@ class Record(NamedTuple):
     """See `Source`. It is `None` for a value from an earlier generation, which is final."""
     text: str | None = None
     """The value as JSON text, or `None` for a reset."""
+    keep_through: int = 0
 
     @property
     def size(self) -> int:
@@ -84,7 +89,9 @@ class Segment(NamedTuple):
 
     def entries(self, after: int = 0) -> list[StreamEntry]:
         return [
-            StreamEntry(number, record.step, orjson.loads(record.text or "null"), record.text is None)
+            StreamEntry(
+                number, record.step, orjson.loads(record.text or "null"), record.text is None, record.keep_through
+            )
             for number, record in enumerate(self.records, self.last_id - len(self.records) + 1)
             if number > after
         ]
@@ -156,10 +163,11 @@ class Stream:
 
     def rewind(self, steps: Collection[str]) -> None:
         """Retract the values of these steps, and later values from outside of steps."""
-        kept = self._without(steps)
-        records = self.records
-        if kept != records:  # Rewriting the other steps too keeps the values in order.
-            self._append(*map(Record, dict.fromkeys(record.step for record in records)), *kept)
+        kept = Counter((record.step, record.branch) for record in self._without(steps))
+        for step, branches in self._values.items():
+            for branch in list(branches):
+                if branch is not None:
+                    self._truncate(step, branch, kept[step, branch])
 
     def fork(self, steps: Collection[str]) -> Stream:
         """Return a new stream with the values that `rewind` would keep."""
@@ -211,15 +219,19 @@ class Stream:
     def _truncate(self, step: str | None, branch: str, length: int) -> None:
         branches = self._values[step]
         if length < len(branches.get(branch, ())):
+            keep_through = branches[branch][length][0] - 1
             del branches[branch][length:]
-            self._append(Record(step), *_in_order(branches.values()))
+            # The reset also covers what parallel branches have written since, so send that again.
+            others = _in_order([pair for pair in values if pair[0] > keep_through] for values in branches.values())
+            self._append(Record(step, keep_through=keep_through), *others)
 
     def _append(self, *records: Record) -> None:
         for record in records:
             self._last_id += 1
             self._size += record.size
             if record.text is None:
-                self._values[record.step].clear()
+                for values in self._values[record.step].values():
+                    del values[bisect_right(values, record.keep_through, key=itemgetter(0)) :]
             else:
                 self._values[record.step].setdefault(record.branch, []).append((self._last_id, record))
         self._new_records += records
@@ -234,6 +246,18 @@ def digest_checkpoint(text: str | None) -> str:
     return sha256(orjson.dumps(orjson.loads(text), option=orjson.OPT_SORT_KEYS)).hexdigest()[:24] if text else ""
 
 
+def without_retracted(entries: Iterable[StreamEntry]) -> list[StreamEntry]:
+    """Return the values that no reset has retracted, in order."""
+    by_step = defaultdict[str | None, list[StreamEntry]](list)
+    for entry in entries:
+        values = by_step[entry.step]
+        if entry.is_reset:
+            del values[bisect_right(values, entry.keep_through, key=attrgetter("id")) :]
+        else:
+            values.append(entry)
+    return sorted((entry for values in by_step.values() for entry in values), key=attrgetter("id"))
+
+
 def join_text(entries: Iterable[StreamEntry]) -> dict[str | None, list[Any]]:
     """Group values by step and concatenate their strings, which may be parts of words."""
     values = defaultdict[str | None, list[Any]](list)
@@ -245,6 +269,25 @@ def join_text(entries: Iterable[StreamEntry]) -> dict[str | None, list[Any]]:
         else:
             (strings[entry.step] if isinstance(entry.value, str) else others).append(entry.value)
     return {step: ["".join(strings[step]), *others] if strings[step] else others for step, others in values.items()}
+
+
+def join_fields(values: Iterable[Any]) -> dict[str, str]:
+    """Concatenate the strings at each path in structured values, such as `{"delta": ...}`."""
+    strings = defaultdict[str, list[str]](list)
+
+    def collect(path: str, value: Any) -> None:
+        if isinstance(value, dict):
+            for key, item in cast("dict[str, object]", value).items():
+                collect(f"{path}.{key}", item)
+        elif isinstance(value, list):
+            for index, item in enumerate(cast("list[object]", value)):
+                collect(f"{path}.{index}", item)
+        elif isinstance(value, str) and path:
+            strings[path[1:]].append(value)
+
+    for value in values:
+        collect("", value)
+    return {path: "".join(parts) for path, parts in strings.items() if len(parts) > 1}
 
 
 def parse_after(after: object) -> int:

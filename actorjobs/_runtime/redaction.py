@@ -65,6 +65,7 @@ class RedactorRegistry:
         """Return a redactor for the secrets of a run, its journal, and its messages."""
         fields_of = self._record_fields(run.job, steps)
         contents = defaultdict[frozenset[str], list[Any]](list)
+        contents[fields_of(None)].append(run.meta)
         for step in steps:
             contents[fields_of(step)].append(step.result)
             contents[fields_of(None)].append(step.checkpoint)

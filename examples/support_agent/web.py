@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -27,8 +28,7 @@ async def ask(question: Annotated[str, Body(embed=True)]) -> str:
 async def read(run_id: str, last_event_id: Annotated[int, Header(ge=0)] = 0) -> EventSourceResponse:
     async def events() -> AsyncIterator[JSONServerSentEvent]:
         async for entry in runtime.runs.read_stream(run_id, after=last_event_id):
-            data = {"step": entry.step, "value": entry.value, "reset": entry.is_reset}
-            yield JSONServerSentEvent(data, id=str(entry.id))
+            yield JSONServerSentEvent(asdict(entry), id=str(entry.id))
         yield JSONServerSentEvent((await runtime.runs.get(run_id)).state, event="end")
 
     return EventSourceResponse(events())

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
 from actorjobs._model.claims import Fence
-from actorjobs._model.streams import Record, Segment
+from actorjobs._model.streams import Record, Segment, Source, Stream
 from actorjobs._store.workflows.streams import StreamStore
 from actorjobs.testing import InlineDispatcher, fake_context
 from actorjobs.testing.harness import JobHarness
@@ -24,15 +24,15 @@ from tests.support.streams import apply_resets
 RETRIES = {
     "ab! abc": "abc",
     "ab! xy": "ab<xy",
-    "ab! ax": "ab<ax",
-    "ab! a": "ab<a",
+    "ab! ax": "ab<x",
+    "ab! a": "ab<",
     "ab! ": "ab<",
     "ab! a! abc": "abc",
     "a1! b": "ab",
     "a1! a": "aa",
     "a1! ": "a",
     "a1b! bc": "abc",
-    "a1b! x": "ab<ax",
+    "a1b! x": "ab<x",
     "a1b1! c": "abc",
     "1a! ab": "ab",
     "a1! 2! b": "ab",
@@ -121,6 +121,67 @@ async def test_new_generation_appends(make_runtime: MakeRuntime) -> None:
         assert await read(await generations.dispatch(2)) == "abab"
 
 
+async def read_shown(run: aj.RunHandle[Any]) -> list[Any]:
+    return [entry.value for entry in apply_resets([entry async for entry in run.read_stream()])]
+
+
+async def test_reset_leaves_earlier_values_in_place(make_runtime: MakeRuntime) -> None:
+    @aj.job("streams:chat", retry_delay=0)
+    async def chat(ctx: aj.DurableContext, turn: int) -> None:
+        async def answer() -> None:
+            await ctx.write_stream(f"answer {turn}")
+            if turn == 2 and not ctx.step_failures:
+                await ctx.write_stream("partial")
+                raise ConnectionError
+
+        await ctx.write_stream(f"question {turn}")
+        await ctx.step("answer", answer)
+        if turn == 1:
+            raise aj.ContinueAsNew(2)
+
+    async with make_runtime(chat):
+        run = await chat.dispatch(1)
+        assert await read_shown(run) == ["question 1", "answer 1", "question 2", "answer 2"]
+        assert await read(run) == "question 1answer 1question 2answer 2partial<"
+
+
+async def test_retry_from_a_step_without_values_keeps_the_order(make_runtime: MakeRuntime) -> None:
+    totals = iter(range(3))
+
+    @aj.job("streams:report")
+    async def report(ctx: aj.DurableContext) -> None:
+        await ctx.write_stream("title")
+        await ctx.step("body", ctx.write_stream, "body")
+        await ctx.write_stream(await ctx.step("total", lambda: next(totals)))
+        raise aj.Fail("always")
+
+    async with make_runtime(report) as runtime:
+        run = await report.dispatch()
+        assert await read_shown(run) == ["title", "body", 0]
+        await runtime.runs.retry(run.id, from_step="total")
+        assert await read_shown(run) == ["title", "body", 1]
+        assert await read_shown(await runtime.runs.replay(run.id, from_step="total")) == ["title", "body", 2]
+
+
+def test_reset_keeps_the_values_of_a_parallel_branch() -> None:
+    stream = Stream()
+    for source, value in [(Source(branch="a"), "1"), (Source(branch="b"), "2"), (Source(branch="a", call=1), "3")]:
+        stream.write(source, value)
+    [segment] = stream.take()
+    assert [entry.value for entry in apply_resets(segment.entries())] == [2, 3]
+
+
+async def test_reader_keeps_its_slot_while_it_handles_a_value(make_runtime: MakeRuntime) -> None:
+    @aj.job("streams:relay")
+    async def relay(ctx: aj.JobContext) -> list[bool]:
+        attempt = runtime._session.worker.executor.running[ctx.run_id]
+        child = await say.dispatch(["a", "b"])  # This needs the only slot.
+        return [attempt.has_lent_slot async for _ in child.read_stream()]
+
+    async with make_runtime(relay, say, queues={"default": 1}) as runtime:
+        assert await (await relay.dispatch()).result(100) == [False, False]
+
+
 async def test_operator_retry_and_replay(every_url: str) -> None:
     letters = iter("wxyz")
 
@@ -138,7 +199,7 @@ async def test_operator_retry_and_replay(every_url: str) -> None:
         await runtime.runs.retry(run.id)
         assert await read(run) == "awbc"
         await runtime.runs.retry(run.id, from_step="second")
-        assert [entry.value for entry in apply_resets([entry async for entry in run.read_stream()])] == list("axbc")
+        assert await read_shown(run) == list("axbc")
         replay = await runtime.runs.replay(run.id, from_step="second")
         assert await read(replay) == "aybc"
         assert await read(await replay.replay()) == "azbc"
@@ -171,8 +232,8 @@ async def test_values_are_stored_when_a_transaction_commits(
 
     job = aj.job("streams:transact", retries=1, retry_delay=0)(work if method == "complete_in" else in_step)
     async with aj.Runtime(store=every_url, jobs=[job, say], clock=clock()) as runtime:
-        assert await read(await job.dispatch()) == "a1<a2"
-    assert "".join(committed) == "a1<a2"
+        assert await read(await job.dispatch()) == "a1<2"
+    assert "".join(committed) == "a1<2"
 
 
 async def test_flush_does_not_conflict_with_a_snapshot(postgres_url: str) -> None:

@@ -12,5 +12,9 @@ def apply_resets(entries: Sequence[aj.StreamEntry]) -> list[aj.StreamEntry]:
     assert [entry.id for entry in entries] == list(range(1, len(entries) + 1))
     shown: list[aj.StreamEntry] = []
     for entry in entries:
-        shown = [other for other in shown if other.step != entry.step] if entry.is_reset else [*shown, entry]
+        shown = (
+            [other for other in shown if other.step != entry.step or other.id <= entry.keep_through]
+            if entry.is_reset
+            else [*shown, entry]
+        )
     return shown

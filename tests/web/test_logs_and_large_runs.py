@@ -28,9 +28,22 @@ async def summarize(ctx: aj.JobContext, password: str = SECRET) -> None:
         await ctx.write_stream(value)
 
 
+@aj.job("docs:chat")
+async def chat(ctx: aj.DurableContext, password: str) -> None:
+    await ctx.write_stream(f"visible {password} {ctx.meta['api_key']}")
+
+    async def answer() -> None:
+        for delta in (password[:5], password[5:]):
+            await ctx.write_stream({"choices": [{"delta": delta}]})
+
+    await ctx.step("answer", answer)
+    if password == SECRET:
+        raise aj.ContinueAsNew("first-half|second-half")
+
+
 @pytest.fixture
 async def shop(runs_url: str) -> AsyncGenerator[Shop]:
-    runtime = aj.Runtime(store=runs_url, jobs=[convert, summarize])
+    runtime = aj.Runtime(store=runs_url, jobs=[convert, summarize, chat])
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(runtime, authorize=Tokens(TOKENS)))
     async with runtime:
@@ -65,6 +78,14 @@ async def test_stream_is_redacted_and_needs_the_payloads_permission(shop: Shop) 
     assert [text for text in (SECRET[3:], "streamed-key", ">retracted") if text in page] == []
     shop.as_user("bob")
     assert "summary of" not in await shop.text(f"/runs/{run.id}")
+
+
+async def test_stream_hides_secrets_from_meta_deltas_and_earlier_generations(shop: Shop) -> None:
+    run = await chat.options(meta={"api_key": "key-from-meta"}).dispatch(SECRET)
+    await run.result(100)
+    page = await shop.text(f"/runs/{run.id}")
+    assert "visible " in page
+    assert [text for text in (SECRET[5:], "key-from-meta", "second-half") if text in page] == []
 
 
 async def test_large_payload_is_accepted_but_not_listed(shop: Shop) -> None:

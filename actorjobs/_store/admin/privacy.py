@@ -15,7 +15,7 @@ import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select, update
 
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._model.streams import StreamEntry, join_text
+from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
@@ -282,7 +282,9 @@ class PrivacyStore(Repository):
             else:
                 entries += segment.entries()
         yield orjson.dumps([entry.value for entry in entries if isinstance(entry.value, str)]).decode()
-        yield orjson.dumps(list(join_text(entries).items())).decode()
+        # A word can span a reset, and retracted values are still stored.
+        for by_step in (join_text(entries), join_text(without_retracted(entries))):
+            yield orjson.dumps([[step, values, join_fields(values)] for step, values in by_step.items()]).decode()
 
     def _extract_texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the texts of these columns. All searched text passes through here."""

@@ -100,10 +100,15 @@ class StreamStore(Repository):
         return await self._context.requests.read(lambda connection: _load(self._context, connection, run_id))
 
     @reads
-    def entries(self, connection: Connection, run_id: str) -> list[StreamEntry]:
-        """Return the entries so far, except those that cannot be decrypted or parsed."""
+    def entries(self, connection: Connection, run_id: str, *, current: bool = False) -> list[StreamEntry]:
+        """Return the entries so far, except those that cannot be decrypted or parsed.
+
+        `current` omits the entries of earlier generations.
+        """
         query = _ROWS.join(runs, runs.c.id == streams.c.run_id)
         query = query.where(runs.c.id == run_id, runs.c.namespace == self._context.namespace)
+        if current:
+            query = query.where(streams.c.generation == runs.c.generation)
         segments = map(read_segment, self._context.fetch_all(connection, query))
         return [entry for segment in segments if isinstance(segment, Segment) for entry in segment.entries()]
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack
 
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import GroupCommit
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
-from actorjobs._model.streams import StreamEntry
+from actorjobs._model.streams import Segment, StreamEntry
 from actorjobs._store import Store
 from actorjobs._store.workflows.streams import StreamPage
 from actorjobs._worker.results import Results
@@ -40,26 +41,32 @@ class StreamReader:
     async def read(self, run_id: str, after: int) -> AsyncIterator[StreamEntry]:
         """Yield the entries after an ID until the run has finished."""
         run = await self._get_run(run_id)
+        while segments := await self._wait_for_segments(run, after):
+            for segment in segments:
+                for entry in segment.entries(after):
+                    yield entry
+                after = segment.last_id
+
+    async def _wait_for_segments(self, run: Run, after: int) -> Sequence[Segment]:
+        """Return the next segments, or none if the stream has ended."""
         empty_polls = 0
-        with slot_loan.get():
+        with ExitStack() as waiting:
             while True:
                 self._results.check_open()
                 try:
                     page = await self._polls.put((run.id, after))
                     if run.is_blocked and page.state == RunState.SCHEDULED and empty_polls % IDLE_POLLS == 0:
-                        run = await self._get_run(run_id)
+                        run = await self._get_run(run.id)
                         await self._check_dependencies(run)
                 except StoreUnavailable:
                     await _next_tick(IDLE_POLL_SECONDS)
                     continue
-                for segment in page.segments:
-                    for entry in segment.entries(after):
-                        yield entry
-                    after = segment.last_id
-                empty_polls = 0 if page.segments else empty_polls + 1
+                if page.segments or (after >= page.last_id and page.state in TERMINAL):
+                    return page.segments
                 if after >= page.last_id:
-                    if page.state in TERMINAL:
-                        return
+                    if not empty_polls:  # The writer may need this handler's slot.
+                        waiting.enter_context(slot_loan.get())
+                    empty_polls += 1
                     await _next_tick(POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)
 
 

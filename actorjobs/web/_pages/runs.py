@@ -226,7 +226,8 @@ async def show_run(ctx: RequestContext) -> Response:
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
-    stream = await ctx.runtime.store.streams.entries(run.id) if can_read else []
+    # The secrets of earlier generations are gone, so their values cannot be redacted.
+    stream = await ctx.runtime.store.streams.entries(run.id, current=True) if can_read else []
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
         "run.html",

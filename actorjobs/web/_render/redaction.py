@@ -12,7 +12,7 @@ import orjson
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run
-from actorjobs._model.streams import StreamEntry, join_text
+from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
@@ -116,11 +116,13 @@ class UserRedactor:
 
 def redact_stream(redactor: Redactor, entries: Sequence[StreamEntry]) -> dict[str | None, str]:
     """Return the text to show for each of the latest steps, without retracted values."""
-    resets = {entry.step: entry.id for entry in entries if entry.is_reset}
     # Concatenate before redacting, because a secret can be split across tokens.
-    by_step = join_text(entry for entry in entries if entry.id > resets.get(entry.step, 0))
+    by_step = join_text(without_retracted(entries))
     texts: dict[str | None, str] = {}
     for step, values in list(by_step.items())[-MAX_SHOWN_RECORDS:]:
+        if any(redactor.text(text) != text for text in join_fields(values).values()):
+            texts[step] = f"{REDACTED} (The values contain a secret.)"
+            continue
         redacted = map(redactor.content, values)
         text = "\n".join(
             redactor.text(item) if isinstance(item, str) else orjson.dumps(item).decode() for item in redacted
