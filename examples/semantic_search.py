@@ -36,9 +36,9 @@ def embed(texts: list[Text], ctx: aj.JobContext) -> list[list[float]]:
 
 async def search(paths: list[Path], query: str) -> None:
     texts = [query, *(path.read_text("utf-8", "replace")[:2000] for path in paths)]
-    async with aj.Runtime(jobs=[embed], queues={"default": aj.Queue(1, actor=Embedder, isolation="process")}):
-        runs = [await embed.dispatch(Text(text=text)) for text in texts]
-        vectors = np.array([await run.result() for run in runs])
+    queue = aj.Queue(1, actor=Embedder, isolation=aj.Process(start_method="spawn"))  # ONNX Runtime can't be forked.
+    async with aj.Runtime(jobs=[embed], queues={"default": queue}):
+        vectors = np.array([await run.result() for run in [await embed.dispatch(Text(text=text)) for text in texts]])
     for score, path in sorted(zip(vectors[1:] @ vectors[0], paths, strict=True), reverse=True)[:5]:
         print(f"{score:.2f} {path}")
 

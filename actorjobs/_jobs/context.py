@@ -423,6 +423,8 @@ class JobContext(DispatchMixin, Generic[C]):
 
         def __getattr__(self, name: str) -> Any:
             hint = " Annotate the handler's context as ctx: aj.DurableContext." if name in DURABLE_METHODS else ""
+            if hint and self.chunk:
+                hint = " A job with chunk= cannot be durable, so dispatch a durable job from it instead."
             raise AttributeError(f"{type(self).__name__} has no attribute {name!r}.{hint}", name=name, obj=self)
 
     def __repr__(self) -> str:

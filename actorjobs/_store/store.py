@@ -85,10 +85,12 @@ class Store:
         user_transactions = UserTransactions(context)
         self.dispatches = Dispatches(context, user_transactions, Admission(context))
         key_locks = KeyLocks(context)
+        claimer = PartitionClaimer(context, key_locks)
+        self.ordering = claimer.ordering
         self.attempts = Attempts(
             context,
             user_transactions,
-            claimer=PartitionClaimer(context, key_locks),
+            claimer=claimer,
             hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook()],
             resolve_conflict=yield_to_newer_run,
         )

@@ -53,6 +53,7 @@ class IdleCheck:
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._is_dirty = False
+        self._settled_at_recheck = 0
         self._expects_io = expects_io
         self._stalled: set[RunningAttempt] = set()
         """The running attempts that have exceeded `IO_SECONDS`."""
@@ -70,6 +71,23 @@ class IdleCheck:
         if any(pool.is_starting or pool.fetcher.is_deferred for pool in self._worker.pools):
             return False
         return self._is_quiet() and not self._has_runs() and self._worker.services.notifier.is_idle
+
+    def recheck(self) -> bool:
+        """Search for parked runs that can start, unless nothing ran since the last search.
+
+        A handler may have canceled the run ahead of them, which no claim would notice.
+
+        Returns:
+            Whether a search has begun, so that the caller must wait until idle again.
+        """
+        services = self._worker.services
+        settled = sum(pool.load.settled for pool in self._worker.pools)
+        if settled == self._settled_at_recheck or not services.registry.partitions.has_order:
+            return False
+        self._settled_at_recheck = settled
+        self._store.ordering.restart_sweeps()
+        services.notifier.wake()
+        return True
 
     async def wait(self, after_test: bool) -> None:
         """Wait until all due work is done or every remaining handler is waiting."""

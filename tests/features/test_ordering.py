@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,19 @@ def declare(*limits: Any) -> Any:
 
 apply = declare(ORDERED)
 elsewhere = aj.job("test:elsewhere", queue="other", limits=ORDERED)(handle)
-burst_runtime = aj.Runtime(jobs=[apply])
+
+
+@aj.job("test:unblock", queue="other")
+async def unblock(head_id: str) -> None:
+    """Cancel a head after a sweep, when the next sweep is far in the future."""
+    ordering.SWEEP_SHARE = 1e-9
+    sweeps = burst_runtime.store.ordering._sweeps
+    await until(lambda: "default" in sweeps and not sweeps["default"].is_first_round)
+    sweeps["default"].due_at = time.monotonic() + HOUR
+    await burst_runtime.runs.cancel(head_id)
+
+
+burst_runtime = aj.Runtime(jobs=[apply, unblock])
 
 
 @aj.job("test:sleep", limits=ORDERED)
@@ -279,20 +292,21 @@ async def test_idle_worker_notices_a_canceled_head(make_runtime: MakeRuntime, ev
 
 
 @pytest.mark.long
-async def test_burst_performs_the_unblocked_runs(make_runtime: MakeRuntime, runs_url: str) -> None:
-    async with make_runtime(apply) as runtime:
+@pytest.mark.parametrize("canceled", ["before", "during"])
+async def test_burst_performs_the_unblocked_runs(make_runtime: MakeRuntime, runs_url: str, canceled: str) -> None:
+    async with make_runtime(apply, unblock) as runtime:
         heads = [await apply.dispatch("A", account, "snooze") for account in "12"]
         await runtime.dispatch_many([apply.envelope("B", account) for account in "1222"])
         await wait_until_parked(runtime, 4)
     async with runtime.client():
-        await runtime.runs.cancel(heads[1].id)
+        await (runtime.runs.cancel if canceled == "before" else unblock.dispatch)(heads[1].id)
         await apply.options(expires_in=0.01).dispatch("A", "3")
         await apply.dispatch("B", "3")
         command = ("-m", "actorjobs", "worker", f"{__name__}:burst_runtime", "--burst")
         environment = os.environ | {"ACTORJOBS_STORE_URL": runs_url}
         worker = await asyncio.create_subprocess_exec(sys.executable, *command, env=environment)
         assert await worker.wait() == 0
-        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
+        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4 + (canceled == "during")
 
 
 @pytest.mark.long

@@ -246,13 +246,17 @@ class _WorkerProcess:
         while not self._stop.is_set() and idle_checks < (UNHEALTHY_IDLE_CHECKS if self._runtime.health else 3):
             try:
                 if not await wait_for_event(self._stop, IDLE_CHECK_INTERVAL if self._options.burst else None):
-                    idle_checks = idle_checks + 1 if self._runtime.is_idle else 0
+                    idle_checks = idle_checks + 1 if self._is_done() else 0
             except asyncio.CancelledError:
                 # A handler has canceled all tasks. Only a signal may stop this process.
                 logger.error("The main task was canceled, probably by a handler that cancels all tasks; continuing")
                 main = asyncio.current_task()
                 if main is not None:
                     main.uncancel()
+
+    def _is_done(self) -> bool:
+        idle = self._runtime._session.idle  # pyright: ignore[reportPrivateUsage]
+        return idle is None or (idle.is_idle and not idle.recheck())
 
     def _log_totals(self) -> None:
         pools = self._runtime.statistics().values()

@@ -104,7 +104,7 @@ class PartitionClaimer:
         self._locks = locks
         self._sql = PartitionSql(context.dialect.syntax, context.clock)
         self._versions = LimitVersions(context)
-        self._ordering = Ordering(context, self._sql)
+        self.ordering = Ordering(context, self._sql)
         self._serial = asyncio.Lock()
         self._warm_at = math.inf
         self._queues: dict[str, _QueueState] = {}
@@ -118,8 +118,8 @@ class PartitionClaimer:
         # An ordered claim may lock runs of other queues. A concurrent claim would skip
         # those runs, and on a virtual clock no later poll would find them.
         async with self._serial if self._context.clock.is_virtual else nullcontext():
-            if self._ordering.keys.needs_backfill:
-                await self._ordering.keys.backfill()
+            if self.ordering.keys.needs_backfill:
+                await self.ordering.keys.backfill()
             return await self._claim_due(request, owner)
 
     async def _claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
@@ -245,7 +245,7 @@ class PartitionClaimer:
 
     def _keep_heads(self, scan: _Scan, capacity: Capacity, now: datetime) -> None:
         """Reduce the candidates of ordered partitions to the heads of their keys."""
-        scan.order = self._ordering.check(scan.connection, scan.request, scan.candidates, capacity.keys, now)
+        scan.order = self.ordering.check(scan.connection, scan.request, scan.candidates, capacity.keys, now)
         scan.candidates = {key: run_ids for key, run_ids in scan.candidates.items() if not parse_order_key(key)}
         scan.candidates |= {key: [run_id] for key, run_id in scan.order.heads.items()}
 
@@ -320,7 +320,7 @@ class PartitionClaimer:
     def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Charge the claims to their limits, and decide when to claim again."""
         kept = self._release_misplaced(scan, self._release_unchecked(scan, claims), locked)
-        self._ordering.start(scan.connection, kept)
+        self.ordering.start(scan.connection, kept)
         self._count_starts(kept, locked)
         self._locks.save(scan.connection, locked)
         if claims and not kept:
@@ -333,7 +333,7 @@ class PartitionClaimer:
     def _sweep(self, scan: _Scan, result: ClaimResult) -> ClaimResult:
         """Sweep the parked runs, and claim again sooner if that may find more heads."""
         is_idle = result.next_due != 0
-        sweep_in = self._ordering.sweep(
+        sweep_in = self.ordering.sweep(
             scan.connection, scan.where, partial(self._assign_partitions, scan), idle=is_idle
         )
         if not is_idle or scan.request.poison_candidates:
@@ -360,7 +360,7 @@ class PartitionClaimer:
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
-        self._ordering.keys.needs_backfill |= any(
+        self.ordering.keys.needs_backfill |= any(
             parse_order_key(partition_key) is None and self._context.partitions.order_name(job, queue)
             for partition_key, job, queue, _ in stale
         )

@@ -206,6 +206,10 @@ class Ordering:
         state.is_first_round = False
         return None
 
+    def restart_sweeps(self) -> None:
+        """Make the next idle claim of each queue begin a complete, unthrottled sweep."""
+        self._sweeps.clear()
+
     def _park(self, connection: Connection, queue: str, heads: Mapping[str, str]) -> bool:
         """Park the runs of these partitions, except for each partition's head."""
         syntax = self._syntax
