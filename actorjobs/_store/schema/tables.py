@@ -506,6 +506,8 @@ workers = Table(
     Column("died_at", UtcDateTime),
     Column("blocking_run_id", Uuid),
     Column("loop_lag", Double, nullable=False, server_default=text("0")),
+    Column("lease", Double, nullable=False, server_default=text("15")),
+    Column("is_draining", Flag, nullable=False, server_default=text("false")),
     Column("schedules", ShortText(16)),
     Column("queues", LongText),
     Column("metadata", LongText),
