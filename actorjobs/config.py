@@ -17,6 +17,7 @@ from typing import Any, Literal
 from pydantic import Field, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
+from actorjobs._support.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs.errors import InvalidOption
 
@@ -116,6 +117,24 @@ class Settings(BaseSettings):
     """
     grace: float = Field(default=25.0, ge=0, le=86400)
     """The grace period for running handlers at shutdown, up to 86,400 seconds."""
+    lease: float = Field(default=DEFAULT_LEASE, ge=MIN_LEASE, le=MAX_LEASE)
+    """The time without a heartbeat after which a worker's runs are taken over, from 3 to 300 seconds.
+
+    A worker that cannot renew its lease cancels its handlers after two thirds of this
+    time. A short lease recovers faster from a crash, and a long one tolerates longer
+    database outages.
+    """
+    on_lease_loss: Literal["cancel", "continue"] = "cancel"
+    """The behavior of running handlers when the lease cannot be renewed.
+
+    `continue` lets handlers finish during a database outage, but a run may then overlap
+    with a new attempt on another worker. A job's own option takes precedence.
+    """
+    dispatch_timeout: float = Field(default=0.0, ge=0, le=3600)
+    """The time for which a dispatch is retried while the database is unavailable, up to 3,600 seconds.
+
+    Retries never create a duplicate. They do not apply to batches or with `tx=`.
+    """
     count_lost_attempts: bool = True
     """Whether to delay, and eventually dead-letter, a run that keeps losing its worker.
 

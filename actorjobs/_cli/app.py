@@ -109,6 +109,10 @@ def worker(
         int | None,
         typer.Option(min=1, metavar="MB", help="Gracefully restart a process that uses more memory than this (Linux)."),
     ] = None,
+    freeze_timeout: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="SECONDS", help="Kill and replace a process that is frozen for this long."),
+    ] = None,
     burst: Annotated[bool, typer.Option("--burst", help="Exit when no more runs are due.")] = False,
     time_limit: Annotated[
         int | None,
@@ -131,7 +135,7 @@ def worker(
     _configure_logs(log_level, log_format)
     if time_limit is not None and not burst:
         raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
-    is_supervised = processes > 1 or max_memory is not None
+    is_supervised = processes > 1 or max_memory is not None or freeze_timeout is not None
     selected_queues = parse_queues(queues or [])
     ports = {"--health-port": health_port, "--metrics-port": metrics_port}
     for option, base_port in ports.items():
@@ -153,9 +157,10 @@ def worker(
         return [*arguments, "--burst"] if burst else arguments
 
     if reload:
-        if processes > 1 or burst or max_memory:
+        if is_supervised or burst:
             raise InvalidOption(
-                "--reload runs one worker and cannot be combined with --processes, --max-memory or --burst."
+                "--reload runs one worker and cannot be combined with --processes, --max-memory, --freeze-timeout "
+                "or --burst."
             )
         raise typer.Exit(_run_reloading(build_command(0)))
     runtime = load_app(app_name)
@@ -182,6 +187,7 @@ def worker(
                 burst=burst,
                 time_limit=time_limit,
                 max_memory=max_memory,
+                freeze_timeout=freeze_timeout,
             )
         )
     raise typer.Exit(run_process(0))

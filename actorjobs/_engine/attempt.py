@@ -18,6 +18,7 @@ from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Supervisor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
+from actorjobs._jobs.options.spec import OnLeaseLoss
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
@@ -107,7 +108,7 @@ class RunningAttempt:
         """The source of `Settlement.log`, which the `ContextFactory` may set."""
         self.before_settlement: Callable[[AttemptResult], Awaitable[AttemptResult]] | None = None
         """A hook that finishes the context's pending writes, and can replace the result."""
-        self._survives_lease = False
+        self.survives_lease = False
         self.span = span
         self._clock = clock
         self._claimed_at = claimed_at
@@ -136,6 +137,11 @@ class RunningAttempt:
         return self._result.done()
 
     @property
+    def is_executing(self) -> bool:
+        """Whether the handler has started and not returned, even if it was abandoned."""
+        return self._task is not None and not self._task.done()
+
+    @property
     def is_completing(self) -> bool:
         """Whether `complete` has been called."""
         return self._completion is not None
@@ -159,16 +165,16 @@ class RunningAttempt:
         """The time at which the attempt times out, according to the store's clock."""
         return None if self._timeout is None else self.claim.claimed_at + timedelta(seconds=self._timeout)
 
-    def configure(self, definition: Definition, *, isolated: bool) -> None:
+    def configure(self, definition: Definition, *, isolated: bool, on_lease_loss: OnLeaseLoss) -> None:
         """Apply the job's timeout and cancellation rules.
 
         A `def` handler in a thread cannot be interrupted, so it has to check for
-        cancellation itself.
+        cancellation itself. `on_lease_loss` is the default for a job without its own.
         """
         self.is_cancelable = definition.is_async or isolated
         self.is_on_loop = definition.is_async and not isolated
         self._is_isolated = isolated
-        self._survives_lease = definition.on_lease_loss == "continue"
+        self.survives_lease = (definition.on_lease_loss or on_lease_loss) == "continue"
         if not definition.is_durable:  # Its supervisor applies the timeout to each step.
             self._timeout = definition.timeout if self.claim.timeout is None else self.claim.timeout
 
@@ -212,7 +218,7 @@ class RunningAttempt:
 
     def cancel(self, reason: CancelReason) -> None:
         """Cancel the handler. If it is already canceled, keep the first reason."""
-        if reason is CancelReason.LOST and self._survives_lease:
+        if reason is CancelReason.LOST and self.survives_lease:
             return
         if self._task is None or self._result.done() or self.ctx.cancel_reason is not None:
             return
@@ -275,7 +281,7 @@ class RunningAttempt:
         The run may then finish before its handler does, so a lost lease no longer
         cancels the handler.
         """
-        self._survives_lease = True
+        self.survives_lease = True
         self._completion = confirm
 
     async def settlement(self, result: AttemptResult) -> Settlement:

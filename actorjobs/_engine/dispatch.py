@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
@@ -15,14 +16,35 @@ from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._jobs.envelope_validation import check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
+from actorjobs._model.retry import Exponential
 from actorjobs._model.run import Accepted, Envelope, new_traceparent, with_inherited_trace
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.sql.database import Atomic
 from actorjobs._tasks import start_task
-from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
+from actorjobs.errors import ActorJobsError, InvalidOption, StorePermissionDenied, StoreUnavailable
 from actorjobs.telemetry._metrics.runs import RunMetrics
 
 AcceptAll = Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]
+
+DISPATCH_BACKOFF = Exponential(0.1, cap=1)
+
+
+@dataclass(frozen=True, slots=True)
+class DispatchWait:
+    """The limits on retrying a dispatch while the database is unavailable, in seconds."""
+
+    timeout: float
+    retention: float
+    """The shortest retention of a finished run that does not set its own."""
+
+    def is_repeatable(self, envelope: Envelope) -> bool:
+        """Return whether a second insert is certain to find the run of the first.
+
+        A dispatch that replaces a run leaves no trace of its own run ID, and retention
+        may delete a run that has already finished.
+        """
+        retention = self.retention if envelope.retention is None else envelope.retention
+        return retention > self.timeout and (envelope.unique or {}).get("on_conflict") != "replace"
 
 
 class DispatchPipeline:
@@ -33,8 +55,15 @@ class DispatchPipeline:
     """
 
     def __init__(
-        self, services: Services, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
+        self,
+        services: Services,
+        *,
+        writer: GroupCommitWriter,
+        metrics: RunMetrics | None,
+        authorize: Authorizer | None,
+        wait: DispatchWait | None = None,
     ) -> None:
+        self._wait = wait
         self._authorize = authorize
         self._services = services
         self._middleware = services.hooks.dispatch_middleware
@@ -132,12 +161,46 @@ class DispatchPipeline:
             else nullcontext(list[Accepted]()) as results
         ):
             try:
-                if tx is None and len(envelopes) == 1:
-                    results.append(await self._writer.accept(envelopes[0]))
-                    return results
-                results.extend(await self._services.store.dispatches.insert_all(envelopes, tx))
+                if tx is None and self._wait is not None:
+                    results.extend(await self._insert_with_wait(envelopes, self._wait))
+                else:
+                    results.extend(await self._insert(envelopes, tx))
             except StoreUnavailable as error:
                 raise annotate_uncertain_dispatch(error) from error
+        return results
+
+    async def _insert_with_wait(self, envelopes: Sequence[Envelope], wait: DispatchWait) -> Sequence[Accepted]:
+        """Repeat the insert until the database is back or the timeout has passed.
+
+        The run IDs stay the same, so a retry finds the runs of an earlier try whose
+        response was lost. Those runs are reported as new rather than as existing.
+        """
+        clock = self._services.clock
+        deadline = clock.monotonic() + wait.timeout
+        may_have_committed = False
+        failures = 0
+        while True:
+            try:
+                results = await self._insert(envelopes, None)
+                break
+            except StoreUnavailable as error:
+                failures += 1
+                may_have_committed |= error.may_have_committed
+                error.may_have_committed = may_have_committed
+                remaining = deadline - clock.monotonic()
+                is_unsafe = may_have_committed and not all(map(wait.is_repeatable, shared_views(envelopes)))
+                if remaining <= 0 or is_unsafe or isinstance(error, StorePermissionDenied):
+                    raise
+            await clock.sleep(min(DISPATCH_BACKOFF.after(failures, self._services.random.random), remaining))
+        if not may_have_committed:
+            return results
+        ids = {envelope.id for envelope in envelopes}
+        return [replace(result, existing=False) if result.run_id in ids else result for result in results]
+
+    async def _insert(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        if tx is None and len(envelopes) == 1:
+            return [await self._writer.accept(envelopes[0])]
+        results = await self._services.store.dispatches.insert_all(envelopes, tx)
         dispatches = list(zip(shared_views(envelopes), results, strict=True))
         if tx is None:
             self._services.events.accepted(dispatches)

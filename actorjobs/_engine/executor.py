@@ -26,6 +26,7 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.spec import OnLeaseLoss
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
@@ -62,6 +63,7 @@ class Executor:
         settle: Callable[[Settlement], asyncio.Future[RunState | None]],
         new_context: ContextFactory,
         isolated_runner: Runner | None,
+        on_lease_loss: OnLeaseLoss,
     ) -> None:
         """Create an executor.
 
@@ -71,7 +73,9 @@ class Executor:
             new_context: Builds the context that a handler receives.
             isolated_runner: Runs the jobs that set `isolation=`. Without it, they run
                 in this process.
+            on_lease_loss: The default for jobs that do not set this option.
         """
+        self.on_lease_loss: OnLeaseLoss = on_lease_loss
         self._services = services
         self.settle = settle
         self._new_context = new_context
@@ -130,7 +134,7 @@ class Executor:
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
         definition = self._services.registry.jobs[claim.job]
         runner = self.select_runner(definition, attempt.slot)
-        attempt.configure(definition, isolated=runner.is_isolated)
+        attempt.configure(definition, isolated=runner.is_isolated, on_lease_loss=self.on_lease_loss)
         attempt.ctx = await self._new_context(attempt, definition)
         return definition, runner
 

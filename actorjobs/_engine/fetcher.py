@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from actorjobs._engine.extensions import ClaimStrategy
+from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.services import Services
-from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
+from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult, release_claim
 from actorjobs._tasks import Background, ErrorLog
 
 logger = logging.getLogger("actorjobs.worker")
@@ -32,8 +33,8 @@ This applies only if the pool's claims are expensive.
 INITIAL_AVERAGE_SECONDS = 1.0
 """The average run duration to assume until the first run has finished."""
 
-ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]
-"""A function that claims due runs for an owner. It may raise `StoreUnavailable`."""
+CANDIDATE_CHECK_INTERVAL = 5.0
+"""Seconds between checks for poison candidates while a queue has a backlog."""
 
 
 class Load:
@@ -46,6 +47,11 @@ class Load:
         self.is_paused = False
         self.is_stopping = False
         """Whether the pool has stopped claiming runs in order to shut down."""
+        self.is_held = False
+        """Whether the pool has stopped claiming runs for a poison candidate."""
+        self.is_claiming = False
+        self.claimed: dict[str, int] = {}
+        """The attempt number of each claimed run that is not settled yet, by run ID."""
         self.has_expensive_claims = False
         """See `ClaimStrategy.is_expensive`."""
         self.ready = 0
@@ -87,47 +93,10 @@ class Load:
             if self.has_expensive_claims and self.average_seconds < DEEP_PREFETCH_THRESHOLD_SECONDS:
                 prefetch = 6 * actors
             free = actors + prefetch - self.busy - max(self.settling - self.concurrency, 0)
-            if free > 0 and not self.is_paused:
+            if free > 0 and not (self.is_paused or self.is_held):
                 return free
             self.changed.clear()
             await self.changed.wait()
-
-
-class PoisonCandidates:
-    """A guard that lets a process claim only one poison candidate at a time.
-
-    A poison candidate is a run that has lost its worker twice, and it may crash this
-    process too. All pools of a process share the guard, so that one candidate's crash
-    is never blamed on another.
-    """
-
-    def __init__(self, *, claim_due: ClaimDue, wake: Callable[[], None]) -> None:
-        """Create the guard. `wake()` must make all pools check for work."""
-        self._claim_due = claim_due
-        self._wake = wake
-        self._candidate: str | None = None
-        self._lock = asyncio.Lock()
-
-    async def claim(self, request: ClaimRequest, owner: str) -> ClaimResult | None:
-        """Claim one poison candidate.
-
-        Return `None` if this process already has a candidate, or if other workers
-        claimed the candidates first.
-        """
-        async with self._lock:
-            if self._candidate is not None:
-                return None
-            result = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
-            if not result.claims:
-                return None
-            self._candidate = result.claims[0].run_id
-            return result
-
-    def ended(self, claim: Claim) -> None:
-        """Allow a new candidate to be claimed once the current one is settled."""
-        if self._candidate == claim.run_id:
-            self._candidate = None
-            self._wake()
 
 
 class Fetcher:
@@ -164,6 +133,8 @@ class Fetcher:
         self._claim_due = claim_due
         self._candidates = candidates
         self._owner = owner
+        self._may_have_orphans = False
+        self._check_candidates_at = math.inf
         self.is_deferred = False
         """Whether the last claim left due runs that it will take within a few seconds."""
         self._background = Background(name=f"fetcher for {queue}", work=self._fetch)
@@ -213,18 +184,50 @@ class Fetcher:
         """Claim up to `slots` runs, or return `None` if the claim fails."""
         include_next_due = not self._services.notifier.has_recent_poll(self._queue)
         request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, include_next_due=include_next_due)
+        self._load.is_claiming = True
         try:
+            if self._may_have_orphans:
+                await self._release_orphans(owner)
             result = await self._strategy.claim(request, partial(self._send, owner))
         except Exception as error:  # The pool must keep trying after any error.
+            self._may_have_orphans = True
             self._log.record(error)
             return None
+        finally:
+            self._load.is_claiming = False
         self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()
         return result
 
+    async def _release_orphans(self, owner: str) -> None:
+        """Release the runs of a claim that was committed but whose response was lost.
+
+        Only this fetcher claims from its queue, so no other claim can be in flight.
+        """
+        attempts = self._services.store.attempts
+        claimed = dict(self._load.claimed)
+        orphans = [
+            claim
+            for claim in await attempts.running(owner)
+            if claim.queue == self._queue and claimed.get(claim.run_id) != claim.attempt
+        ]
+        if orphans:
+            await attempts.settle([release_claim(claim) for claim in orphans], skip_locked=True)
+        self._may_have_orphans = False
+
     async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:
+        now = self._services.clock.monotonic()
+        # Only an empty claim reports candidates, so a lasting backlog would starve them.
+        if now >= self._check_candidates_at:
+            self._check_candidates_at = math.inf
+            if (candidate := await self._candidates.claim(request, owner)) is not None:
+                self._check_candidates_at = now
+                return candidate
         result = await self._claim_due((request, owner))
-        if result.has_poison_candidates and not result.claims:
-            return await self._candidates.claim(request, owner) or result
-        return result
+        if result.claims:
+            self._check_candidates_at = min(self._check_candidates_at, now + CANDIDATE_CHECK_INTERVAL)
+            return result
+        if request.partitioned == self._strategy.is_expensive:  # Not just a check for limited runs.
+            self._check_candidates_at = math.inf
+        return (await self._candidates.claim(request, owner) if result.has_poison_candidates else None) or result

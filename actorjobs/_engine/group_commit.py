@@ -28,6 +28,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.sql.database import LockTimeout, RowLocked
+from actorjobs._support.lease import DEFAULT_LEASE, LeaseTiming
 from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRejected
 
@@ -47,8 +48,6 @@ LOCKED_SECONDS = 30.0
 A limit is needed because the handler itself may hold the lock.
 """
 DRAIN_TIMEOUT = 5.0
-SLOW_CLAIM_SECONDS = 5.0
-"""The claim latency above which ownership is checked again before the runs start."""
 
 
 class RetryItem(Exception):
@@ -177,7 +176,9 @@ class GroupCommit(Generic[I, O]):
 class GroupCommitWriter:
     """The group commits of one process."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, lease: float = DEFAULT_LEASE) -> None:
+        self._slow_claim_seconds = LeaseTiming(lease).heartbeat_interval
+        """The claim latency above which ownership is checked again before the runs start."""
         self._store = services.store
         self._clock = services.clock
         self._events = services.events
@@ -303,7 +304,7 @@ class GroupCommitWriter:
         owner = items[-1][1]
         sent_at = self._clock.monotonic()  # A newer lease supersedes an older lease.
         results = await self._store.attempts.claim_due([request for request, _ in items], owner)
-        if self._clock.monotonic() - sent_at <= SLOW_CLAIM_SECONDS:
+        if self._clock.monotonic() - sent_at <= self._slow_claim_seconds:
             return results
         # The response was so late that other workers may have rescued the runs.
         owned = {claim.fence for claim in await self._store.attempts.running(owner)}

@@ -20,10 +20,11 @@ from actorjobs._engine.actor_start import ActorStarter
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy, Performer
-from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
+from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, Fetcher, Load
+from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
-from actorjobs._model.claims import Claim, Settlement, release_claim
+from actorjobs._model.claims import Claim, ClaimDue, Settlement, release_claim
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import RunState
 from actorjobs._store.records import QueueInfo
@@ -255,6 +256,8 @@ class Pool:
         self._make_actor = new_actor
         self._is_isolated = options.isolation is not None
         self._candidates = candidates
+        self._owner = owner
+        candidates.loads.append(self.load)
         self.fetcher = Fetcher(
             services,
             queue=name,
@@ -364,7 +367,11 @@ class Pool:
     def _start_runs(self, claims: Sequence[Claim]) -> None:
         """Put the claims in the mailbox, where free actors pick them up."""
         self.load.busy += len(claims)
+        claimed = self.load.claimed
         for claim in claims:
+            claimed[claim.run_id] = claim.attempt
+            for follower in claim.followers:
+                claimed[follower.run_id] = follower.attempt
             self._claims.put_nowait(claim)
         if self._mailbox_timer is None and self.load.busy > self.load.concurrency:
             self._schedule_mailbox_check()
@@ -380,6 +387,12 @@ class Pool:
         started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
+            if claim.lost_attempts:
+                isolated = await self._candidates.isolate(claim, self._owner)
+                if isolated is None:
+                    self._release(claim)
+                    return
+                claim = isolated
             performer = self._performers.get(claim.job)
             settlements = await performer(claim, slot) if performer else (await self._executor.perform(claim, slot),)
         except BaseException:
@@ -428,6 +441,8 @@ class Pool:
             del self._executor.running[claim.run_id]
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
             logger.warning("Failed to record the outcome of run %s. The run will be rescued.", claim.run_id)
+        if self.load.claimed.get(claim.run_id) == claim.attempt:
+            del self.load.claimed[claim.run_id]
         if claim.lost_attempts:
             self._candidates.ended(claim)
         self._strategy.settled(claim)
@@ -454,8 +469,10 @@ class Pool:
     def release_unstarted(self) -> None:
         """Release the runs that no actor has taken yet."""
         while not self._claims.empty():
-            claim = self._claims.get_nowait()
-            self._settle([release_claim(run) for run in (claim, *claim.followers)])
+            self._release(self._claims.get_nowait())
+
+    def _release(self, claim: Claim) -> None:
+        self._settle([release_claim(run) for run in (claim, *claim.followers)])
 
     def apply_settings(self, settings: QueueInfo | None) -> None:
         """Apply the operator's settings for the queue, falling back to the defaults."""
@@ -467,6 +484,8 @@ class Pool:
 
     def _lend(self, slots: int) -> None:
         self.load.lent += slots
+        if self.load.is_held:  # The handler is waiting for a run that this process may have to perform.
+            self._candidates.resume_claims()
         if self.fetcher.is_running:
             self._scale(self.load.concurrency)
 

@@ -54,7 +54,8 @@ class Definition(JobSignature):
         deadline: The time limit for a whole durable run in seconds, or `None`.
         isolation: The child process settings, or `None` to run in the worker process.
         chunk: The settings for performing many runs per call, or `None`.
-        on_lease_loss: Whether the handler is canceled or continues after a lost lease.
+        on_lease_loss: Whether the handler is canceled or continues after a lost lease,
+            or `None` to use the runtime's setting.
         limits: The job's concurrency limits, rate limits, and circuit breakers.
         is_async: Whether the handler is a coroutine function.
         is_durable: Whether the handler takes a `DurableContext`.
@@ -74,7 +75,7 @@ class Definition(JobSignature):
     deadline: float | None = None
     isolation: Process | None = None
     chunk: Chunk | None = None
-    on_lease_loss: OnLeaseLoss = "cancel"
+    on_lease_loss: OnLeaseLoss | None = None
     limits: tuple[Limit, ...] = ()
     is_async: bool
     is_durable: bool = False

@@ -6,7 +6,7 @@ and has no effect if another attempt has since claimed the run.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import field, replace
 from datetime import datetime
 from typing import NamedTuple
@@ -121,6 +121,10 @@ class ClaimResult:
     next_due: float | None = None
     has_poison_candidates: bool = False
     is_deferred: bool = False
+
+
+ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]
+"""A function that claims due runs for an owner. It may raise `StoreUnavailable`."""
 
 
 @frozen

@@ -55,7 +55,7 @@ from actorjobs._jobs.dispatch.routing import (
 )
 from actorjobs._jobs.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
-from actorjobs._jobs.options.spec import EnvelopeOptions
+from actorjobs._jobs.options.spec import EnvelopeOptions, OnLeaseLoss
 from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope
@@ -147,6 +147,9 @@ class Runtime(DispatchMixin, Dispatcher):
         observers: Sequence[Observer] = (),
         keep_logs: bool | str | int = True,
         grace: float | None = None,
+        lease: float | None = None,
+        on_lease_loss: OnLeaseLoss | None = None,
+        dispatch_timeout: float | None = None,
         tracer_provider: Any = None,
         clock: Clock | None = None,
         random: Random | None = None,
@@ -155,8 +158,9 @@ class Runtime(DispatchMixin, Dispatcher):
     ) -> None:
         """Configure a runtime without opening it.
 
-        `broker`, `store`, `namespace`, and `grace` default to the corresponding
-        `Settings`, which are loaded when the runtime opens.
+        `broker`, `store`, `namespace`, `grace`, `lease`, `on_lease_loss`, and
+        `dispatch_timeout` default to the corresponding `Settings`, which are loaded and
+        validated when the runtime opens.
 
         Args:
             broker: The RabbitMQ URL, or `"embedded"` to run without a broker.
@@ -184,6 +188,13 @@ class Runtime(DispatchMixin, Dispatcher):
                 `ctx.log` at INFO and above. A level, such as `"INFO"`, keeps all loggers
                 at that level and above. `False` keeps nothing. See `Runs.logs`.
             grace: The grace period for running handlers at shutdown, in seconds.
+            lease: The seconds without a heartbeat after which other workers take over
+                this worker's runs, from 3 to 300.
+            on_lease_loss: Whether running handlers are canceled (`"cancel"`) or may
+                finish (`"continue"`) if the lease cannot be renewed. A job's own option
+                takes precedence.
+            dispatch_timeout: The seconds for which a dispatch is retried while the
+                database is unavailable.
             tracer_provider: The OpenTelemetry tracer provider. Defaults to the global
                 provider.
             clock: The source of time. Defaults to `SystemClock`. Tests can pass a
@@ -198,7 +209,15 @@ class Runtime(DispatchMixin, Dispatcher):
             InvalidOption: An argument is invalid.
             DuplicateJob: Two jobs have the same name or alias.
         """
-        self._setting_overrides = {"broker_url": broker, "store_url": store, "namespace": namespace, "grace": grace}
+        self._setting_overrides = {
+            "broker_url": broker,
+            "store_url": store,
+            "namespace": namespace,
+            "grace": grace,
+            "lease": lease,
+            "on_lease_loss": on_lease_loss,
+            "dispatch_timeout": dispatch_timeout,
+        }
         check_list("jobs", jobs)
         check_list("middleware", middleware)
         check_list("dispatch_middleware", dispatch_middleware)

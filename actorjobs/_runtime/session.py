@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
@@ -29,7 +30,7 @@ from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
-from actorjobs._engine.dispatch import DispatchPipeline
+from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.events import Dispatched, Events, Subscriber
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
@@ -239,14 +240,18 @@ class RuntimeSession:
         closing.push_async_callback(self.broker.close)
         resolver.start()
         closing.push_async_callback(resolver.stop)
-        self._writer = GroupCommitWriter(services)
+        self._writer = GroupCommitWriter(services, self.settings.lease)
         self._journal_writer = JournalWriter(store, self._writer, resolver)
         closing.push_async_callback(self._writer.stop)
         # Observers may dispatch runs, so they catch up once while the writer still accepts dispatches.
         closing.push_async_callback(self._observers.close)
         metrics = None if self._metering is None else self._metering.runs
         self.pipeline = DispatchPipeline(
-            services, writer=self._writer, metrics=metrics, authorize=new_authorizer(services)
+            services,
+            writer=self._writer,
+            metrics=metrics,
+            authorize=new_authorizer(services),
+            wait=_dispatch_wait(self.settings),
         )
         self._create_admin_api(results)
 
@@ -344,6 +349,7 @@ class RuntimeSession:
             app=self.app,
             actors=actors,
             retention=_retention_by_state(self.settings),
+            lease=self.settings.lease,
             count_lost_attempts=self.settings.count_lost_attempts,
             owns_process=exit_when_stuck,
             claim_due=self._writer.claim,
@@ -396,6 +402,7 @@ class RuntimeSession:
             settle=settle if self._metering is None else self._metering.instrument_settle(settle),
             new_context=new_context,
             isolated_runner=isolated_runner,
+            on_lease_loss=self.settings.on_lease_loss,
         )
 
     def _collect_errors(self) -> dict[str, str]:
@@ -433,6 +440,15 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
         ctx = None if attempt is None or attempt.claim.followers else attempt.ctx
     # In a chunk, any run may be the cause.
     return None if ctx is None or len(ctx.chunk) > 1 else (ctx.run_id, ctx.job)
+
+
+def _dispatch_wait(settings: Settings) -> DispatchWait | None:
+    retentions = [seconds for seconds in _retention_by_state(settings).values() if seconds is not None]
+    return (
+        DispatchWait(settings.dispatch_timeout, min(retentions, default=math.inf))
+        if settings.dispatch_timeout
+        else None
+    )
 
 
 def _retention_by_state(settings: Settings) -> dict[RunState, float | None]:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from actorjobs._jobs import Rule
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState
+from actorjobs._support.lease import DEFAULT_LEASE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,6 +78,9 @@ class WorkerInfo:
         blocking_run_id: The ID of the run that is blocking the event loop, if any.
         loop_lag: The longest event loop delay between the last two heartbeats, in
             seconds.
+        lease: The seconds without a heartbeat after which the worker may be declared
+            dead.
+        is_draining: Whether the worker is shutting down and waiting for its handlers.
         metadata: The worker's jobs, queues and health.
     """
 
@@ -90,6 +94,8 @@ class WorkerInfo:
     is_dead: bool = False
     blocking_run_id: str | None = None
     loop_lag: float = 0.0
+    lease: float = DEFAULT_LEASE
+    is_draining: bool = False
     metadata: WorkerMetadata | None = None
 
 

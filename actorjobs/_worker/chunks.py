@@ -165,7 +165,7 @@ class ChunkPerformer:
         span = tracer.chunk(first, [member.traceparent for member in members]) if tracer.is_on else None
         call = _Call(claim=first, slot=slot, span=span, claimed_at=clock.monotonic(), clock=clock)
         runner = self._executor.select_runner(definition, slot)
-        call.configure(definition, isolated=runner.is_isolated)
+        call.configure(definition, isolated=runner.is_isolated, on_lease_loss=self._executor.on_lease_loss)
         call.ctx = ChunkContext(
             [member.ctx for member in members],
             traceparent=call.traceparent,

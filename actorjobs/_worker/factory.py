@@ -8,10 +8,11 @@ from typing import Any
 
 from actorjobs._brokers.notifier import RecordJob
 from actorjobs._engine.executor import Executor
-from actorjobs._engine.fetcher import ClaimDue, PoisonCandidates
+from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.pool import ActorFactory, Pool
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Queue
+from actorjobs._model.claims import ClaimDue
 from actorjobs._model.cron import zone_data_version
 from actorjobs._model.run import RunState
 from actorjobs._store.records import WorkerMetadata
@@ -48,6 +49,7 @@ class WorkerOptions:
     """The factory for the actors of each queue that has any."""
     retention: Mapping[RunState, float | None]
     """The retention of finished runs in seconds, by state."""
+    lease: float
     count_lost_attempts: bool
     owns_process: bool
     claim_due: ClaimDue
@@ -65,7 +67,7 @@ class WorkerOptions:
 
 def build_worker(services: Services, executor: Executor, options: WorkerOptions) -> Worker:
     """Return a worker with its pools and all maintenance tasks."""
-    lease = Lease(clock=services.clock)
+    lease = Lease(clock=services.clock, seconds=options.lease)
     pools = _build_pools(services, executor, lease, options)
     guard = LeaseGuard(lease, pools, executor)
     heartbeat = _build_heartbeat(services, lease, guard, options)
@@ -90,7 +92,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
     services.notifier.listener = poller.listener
     maintenance.add(
         guard.task,
-        reconcile_task(services, lease, maintenance, executor),
+        reconcile_task(services, lease, maintenance, executor, pools),
         rescue_task(services, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
         poller.task,
         options.scheduler.task,
@@ -141,7 +143,12 @@ def build_worker_metadata(
 
 def _build_pools(services: Services, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
     jobs = options.metadata.jobs
-    candidates = PoisonCandidates(claim_due=options.claim_due, wake=services.notifier.wake)
+    candidates = PoisonCandidates(
+        clock=services.clock,
+        claim_due=options.claim_due,
+        wake=services.notifier.wake,
+        durations=lambda: [attempt.seconds for attempt in executor.running.values()],
+    )
     performers = {name: ChunkPerformer(services, executor) for name, job in services.registry.jobs.items() if job.chunk}
     return [
         Pool(
@@ -175,4 +182,5 @@ def _build_heartbeat(
         find_blocking_run=options.find_blocking_run,
         exit_when_stuck=options.owns_process,
         shared=services.store if services.store.has_autocommit else None,
+        shorten_lease=lambda: options.owns_process and guard.shorten_lease(),
     )

@@ -1,8 +1,8 @@
 """The heartbeat thread, which renews the worker's lease from its own event loop.
 
 The thread normally sends each heartbeat through the main event loop, on a connection
-that the worker already has. If that fails or takes more than a second, the thread opens
-its own connection, so a job that blocks the main loop does not lose its lease.
+that the worker already has. If that fails or is slow, the thread opens its own
+connection, so a job that blocks the main loop does not lose its lease.
 
 The thread is also a watchdog for the main loop. It logs the run that is blocking the
 loop, and after five minutes it stops renewing the lease so that other workers can
@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import replace
+from functools import partial
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -29,7 +31,7 @@ from actorjobs._store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._tasks import ErrorLog, wait_for_event
-from actorjobs._worker.lease import HEARTBEAT_INTERVAL, HEARTBEAT_RETRY_DELAY, Lease, LockFile, new_owner_id, new_worker
+from actorjobs._worker.lease import Lease, LockFile, new_owner_id, new_worker
 from actorjobs.errors import ActorJobsError, StoreUnavailable
 
 logger = logging.getLogger("actorjobs.worker")
@@ -42,8 +44,6 @@ EXIT_STUCK = 70
 STACK_FRAMES = 8
 """The number of innermost frames to log for a blocked event loop."""
 START_TIMEOUT_SECONDS = 30.0
-MAIN_LOOP_SECONDS = 1.0
-"""Seconds that the thread waits for a write that it delegated to the main loop."""
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ async def send_heartbeat(
         return True
     sent_at = lease.now()
     try:
-        rank = await (send or store.workers.heartbeat)(owner)
+        rank = await (send or partial(store.workers.heartbeat, lease=lease.timing.seconds))(owner)
     except StoreUnavailable as error:
         checked_at = lease.now()
         if await _is_only_worker(store, lease):
@@ -88,7 +88,7 @@ async def send_heartbeat(
 async def begin_lease(store: Store, lease: Lease) -> None:
     """Register this process under a new owner ID."""
     lock = LockFile(new_owner_id())
-    worker = new_worker(lock.path)
+    worker = replace(new_worker(lock.path), lease=lease.timing.seconds, is_draining=lease.is_draining)
     try:
         await store.workers.register(worker)
     except BaseException:
@@ -141,11 +141,15 @@ class Heartbeat:
         find_blocking_run: FindBlockingRun,
         exit_when_stuck: bool,
         shared: Store | None = None,
+        shorten_lease: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the heartbeat.
 
         `shared` is the main loop's store, if heartbeats may be sent through it.
+        While the worker drains, `shorten_lease()` is called after each heartbeat, and
+        returns whether it has just shortened the lease.
         """
+        self._shorten_lease = shorten_lease
         self._shared = shared
         self._delegated_write: Future[Any] | None = None
         """The last write that was delegated to the main loop."""
@@ -228,7 +232,7 @@ class Heartbeat:
                 break
             except Exception as error:
                 self._log.record(error)
-                stop_requested.wait(HEARTBEAT_RETRY_DELAY)
+                stop_requested.wait(self._lease.timing.retry_delay)
 
     async def _run_loop(self, started: asyncio.Future[None], stop_requested: threading.Event) -> None:
         loop = asyncio.get_running_loop()
@@ -264,29 +268,43 @@ class Heartbeat:
             return
         # Send the first heartbeat immediately, because it also locks the worker's name
         # and returns its rank, which determines whether it is a leader.
-        next_heartbeat = time.monotonic() + (
-            HEARTBEAT_INTERVAL if await self._try_heartbeat(store) else HEARTBEAT_RETRY_DELAY
-        )
+        next_heartbeat = await self._renew(store)
         self._report_start(started, None)
+        was_draining = False
         while not stopping.is_set():
             wait_started_at = time.monotonic()
-            await wait_for_event(stopping, TICK_SECONDS)
+            await wait_for_event(stopping, min(TICK_SECONDS, self._lease.timing.check_interval))
             # This thread was paused too, so the whole process was suspended and the loop was not blocked.
             if time.monotonic() - wait_started_at > PROCESS_PAUSE_SECONDS:
                 self._last_tick_at = time.monotonic()
             await self._check_main_loop(store)
             is_due = time.monotonic() >= next_heartbeat or self._lease.owner is None
-            if is_due and not self._is_stuck and not stopping.is_set():
-                next_heartbeat = time.monotonic() + (
-                    HEARTBEAT_INTERVAL if await self._try_heartbeat(store) else HEARTBEAT_RETRY_DELAY
-                )
+            if (is_due or self._lease.is_draining != was_draining) and not self._is_stuck and not stopping.is_set():
+                was_draining = self._lease.is_draining
+                next_heartbeat = await self._renew(store)
+
+    async def _renew(self, store: Store) -> float:
+        """Send a heartbeat, and return the monotonic time at which the next one is due."""
+        sent_at = time.monotonic()
+        if not await self._try_heartbeat(store):
+            return sent_at + self._lease.timing.retry_delay
+        # Without a name lock, a handler that holds the GIL would soon look like a dead worker.
+        has_name_lock = any(target.workers.has_name_locks for target in (store, self._shared or store))
+        if self._lease.is_draining and has_name_lock and self._shorten_lease():
+            return await self._renew(store)
+        return sent_at + self._lease.timing.heartbeat_interval
 
     async def _try_heartbeat(self, store: Store) -> bool:
         lag = max(self._loop_lag, self._current_lag())
         self._loop_lag = 0.0
 
         async def send(owner: str) -> int | None:
-            return await self._write(store, lambda target: target.workers.heartbeat(owner, loop_lag=lag))
+            return await self._write(
+                store,
+                lambda target: target.workers.heartbeat(
+                    owner, loop_lag=lag, lease=self._lease.timing.seconds, is_draining=self._lease.is_draining
+                ),
+            )
 
         try:
             is_renewed = await send_heartbeat(store, self._lease, self._report_lost, send)
@@ -311,7 +329,7 @@ class Heartbeat:
             future: asyncio.Future[T] = asyncio.wrap_future(self._delegated_write)
             # Retrieve any late error so that asyncio does not log it.
             future.add_done_callback(lambda done: done.cancelled() or done.exception())
-            await asyncio.wait({future}, timeout=MAIN_LOOP_SECONDS)
+            await asyncio.wait({future}, timeout=self._lease.timing.retry_delay)
             if future.done() and not future.cancelled() and future.exception() is None:
                 await thread_store.close()  # The store reconnects on its next use.
                 return future.result()

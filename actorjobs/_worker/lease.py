@@ -12,6 +12,9 @@ Another worker counts as silent for as long as this process sees no new heartbea
 it. That time is counted only while this process's own heartbeats succeed, so that every
 worker has time to send a heartbeat after an outage.
 
+Each worker publishes the duration of its own lease, and other workers judge it by that
+duration, so workers with different settings can share a store.
+
 Silence does not prove death, because no Python thread runs while C code holds the GIL.
 A worker whose lock file is still locked is therefore not declared dead, unless it has
 given up its runs (see `Lease.surrender`).
@@ -33,19 +36,10 @@ from actorjobs._model.run import new_id
 from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import Clock
+from actorjobs._support.lease import DEFAULT_LEASE, MIN_LEASE, LeaseTiming
 
-HEARTBEAT_INTERVAL = 5.0
-HEARTBEAT_RETRY_DELAY = 1.0
-DEAD_AFTER_SECONDS = 15.0
-CLAIM_WITHIN_SECONDS = 8.0
-CANCEL_AFTER_SECONDS = 10.0
-ABANDON_AFTER_SECONDS = 14.0
 SEARCH_SECONDS = 30.0
 MAX_STALE_LOCKS = 500
-PAUSE_SECONDS = 2.0
-"""A gap between checks that indicates a paused process, as after system sleep."""
-RESUME_SECONDS = 5.0
-"""Seconds that a process has to send a heartbeat after such a pause."""
 
 
 class Lease:
@@ -54,12 +48,14 @@ class Lease:
     The heartbeat renews the lease, and all code that claims runs checks it.
     """
 
-    def __init__(self, *, clock: Clock) -> None:
+    def __init__(self, *, clock: Clock, seconds: float = DEFAULT_LEASE) -> None:
         self._clock = clock
+        self.timing = LeaseTiming(seconds)
+        self.is_draining = False
+        self.rescue_interval = LeaseTiming().rescue_interval
+        """The interval at which the shortest lease of any other worker must be checked."""
         self._sent_at = clock.monotonic()
         self._healthy_since = self._sent_at
-        self._checked_at = self._sent_at
-        self._resumed_at = self._sent_at - RESUME_SECONDS
         self._seen_since: dict[tuple[str, datetime | None], float] = {}
         self._lock: LockFile | None = None
         self._active_workers: Set[str] | None = None
@@ -99,11 +95,26 @@ class Lease:
         self.owner = worker.id
 
     def record_renewal(self, sent_at: float) -> None:
-        if self.age >= CLAIM_WITHIN_SECONDS:
-            self._healthy_since = self._clock.monotonic()
+        if self.age >= self.timing.claim_within:
+            self.record_outage()
         self._sent_at = sent_at
         if self._lock is not None:
             self._lock.mark(working=True)
+
+    def record_outage(self) -> None:
+        """Give every other worker a full lease to reconnect before it counts as silent."""
+        self._healthy_since = self._clock.monotonic()
+
+    def shorten(self) -> bool:
+        """Switch to the shortest lease, unless this lease is already too old for it.
+
+        The next heartbeat publishes the change, so the shorter deadlines always apply
+        here before they apply on other workers.
+        """
+        timing = LeaseTiming(MIN_LEASE)
+        if self.age < timing.heartbeat_interval:
+            self.timing = timing
+        return self.timing == timing
 
     def surrender(self) -> None:
         """Let other workers rescue this process's runs while it is still alive."""
@@ -128,29 +139,17 @@ class Lease:
         """
         return 0.0 if self._clock.is_virtual else self._clock.monotonic() - self._sent_at
 
-    def overdue(self) -> float:
-        """Return the lease's age, or 0 if this process has just resumed from a pause.
-
-        This gives a resumed process time to send another heartbeat. Call this method
-        twice a second, because it detects a pause from the gap between calls.
-        """
-        now = self._clock.monotonic()
-        if now - self._checked_at > PAUSE_SECONDS:
-            self._resumed_at = now
-        self._checked_at = now
-        return 0.0 if now - self._resumed_at < RESUME_SECONDS else self.age
-
     @property
     def claiming_owner(self) -> str | None:
         """The ID to claim runs under, or `None` if the lease is too old to claim."""
-        is_fresh = self._clock.is_virtual or self._clock.monotonic() - self._sent_at < CLAIM_WITHIN_SECONDS
+        is_fresh = self._clock.is_virtual or self._clock.monotonic() - self._sent_at < self.timing.claim_within
         return self.owner if is_fresh else None
 
     def find_expired(self, workers: Sequence[WorkerInfo], listed_at: float) -> list[WorkerInfo]:
-        """Return the workers that have been silent for 15 seconds and may be dead.
+        """Return the workers that have been silent for their whole lease and may be dead.
 
-        Return an empty list if this process's own lease was missing or stale within the
-        last 15 seconds, because the database or this process may have been unreachable.
+        Time during which this process's own lease was missing or stale does not count,
+        because the database or this process may have been unreachable.
 
         `workers` must be all workers, as read at `listed_at`. Call this method
         repeatedly, because it compares heartbeats with those from earlier calls.
@@ -158,14 +157,16 @@ class Lease:
         now = self._clock.monotonic()
         heartbeats = [(worker.id, worker.last_heartbeat_at) for worker in workers]
         self._seen_since = {heartbeat: self._seen_since.get(heartbeat, now) for heartbeat in heartbeats}
-        if self.claiming_owner is None or now - self._healthy_since < DEAD_AFTER_SECONDS:
+        leases = (worker.lease for worker in workers if not worker.is_dead and worker.id != self.owner)
+        self.rescue_interval = LeaseTiming(max(min(leases, default=DEFAULT_LEASE), MIN_LEASE)).rescue_interval
+        if self.claiming_owner is None:
             return []
         return [
             worker
             for worker, heartbeat in zip(workers, heartbeats, strict=True)
             if not worker.is_dead
             and worker.id != self.owner
-            and listed_at - self._seen_since[heartbeat] >= DEAD_AFTER_SECONDS
+            and listed_at - max(self._seen_since[heartbeat], self._healthy_since) >= worker.lease
             and has_died(worker) is not False
         ]
 
@@ -180,7 +181,7 @@ class Lease:
             # A worker that was declared dead may claim runs until its next heartbeat.
             self._active_workers = active_workers
             self._search_at = now
-            self._expects_lost_until = now + CLAIM_WITHIN_SECONDS
+            self._expects_lost_until = now + self.timing.claim_within
         return now >= self._search_at
 
     def mark_no_lost_runs(self) -> None:
@@ -189,6 +190,29 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"Lease(owner={self.owner!r}, age={self.age:.1f})"
+
+
+class OverdueCheck:
+    """A periodic reading of a lease's age that tolerates pauses of the calling thread."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+        self._checked_at = lease.now()
+        self._excused_until = self._checked_at
+
+    def read(self) -> float:
+        """Return the lease's age, or 0 if the caller has just resumed from a pause.
+
+        This gives a resumed process time to send another heartbeat, unless that fails.
+        Call this method every `check_interval`, because it detects a pause from the gap
+        between calls.
+        """
+        lease = self._lease
+        now = lease.now()
+        if now - self._checked_at > lease.timing.pause_threshold:
+            self._excused_until = now + lease.timing.heartbeat_interval
+        self._checked_at = now
+        return 0.0 if now < self._excused_until and lease.last_error is None else lease.age
 
 
 class LockFile:

@@ -75,6 +75,7 @@ class Worker:
         is set. Then cancel the remaining handlers and release their runs.
         """
         try:
+            self.lease.is_draining = True
             self.executor.drain()
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
             await self._wait_until_idle(grace, force_stop)

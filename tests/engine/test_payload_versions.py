@@ -9,7 +9,6 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._worker.lease import ABANDON_AFTER_SECONDS
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
@@ -177,7 +176,7 @@ async def test_on_lease_loss_controls_handler_cancellation(
         await started.wait()
         lease = runtime._session.worker.lease  # type: ignore[union-attr]
         with monkeypatch.context() as frozen:
-            frozen.setattr(type(lease), "age", property(lambda self: ABANDON_AFTER_SECONDS + 1))
+            frozen.setattr(type(lease), "age", property(lambda self: self.timing.abandon_after + 1))
             if choice == "cancel":
                 await until(lambda: cancel_reasons)
             else:

@@ -21,7 +21,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._engine.fetcher import Fetcher, Load, PoisonCandidates
+from actorjobs._engine.fetcher import Fetcher, Load
+from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttempt, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import Envelope, Outcome, RunState
@@ -77,7 +78,9 @@ class Process:
 
     def _restart(self) -> None:
         self.notifier = Notifier(store=self.store, clock=self._clock, random=Random(0))
-        self._candidates = PoisonCandidates(claim_due=self._claim_due, wake=self.notifier.wake)
+        self._candidates = PoisonCandidates(
+            clock=self._clock, claim_due=self._claim_due, wake=self.notifier.wake, durations=list
+        )
         self._claiming = 0
         self.claims = []
         self.candidate = None
@@ -484,7 +487,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _rescue(self, store: Store) -> None:
         lost = await store.attempts.lost(100)
         assert {claim.fence.run_id for claim in lost} == self._ledger.lost()
-        settlements = rescue_settlements(lost, {})
+        settlements = rescue_settlements(lost, [])
         for settlement, state in zip(settlements, await store.attempts.settle(settlements), strict=True):
             assert state is not None
             assert state == self._ledger.settle(settlement, self._clock.now())

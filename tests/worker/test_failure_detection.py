@@ -17,15 +17,17 @@ from actorjobs._store import Store, open_store
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._support.clock import VirtualClock
+from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker import lease
 from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
-from actorjobs._worker.lease import ABANDON_AFTER_SECONDS, CANCEL_AFTER_SECONDS, HEARTBEAT_INTERVAL, Lease
-from actorjobs._worker.maintenance.rescue import RESCUE_INTERVAL, rescue
+from actorjobs._worker.lease import Lease, OverdueCheck
+from actorjobs._worker.maintenance.rescue import rescue
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
 from tests.support.services import core_on
 
 TICK_SECONDS = 0.25
+DEFAULT = LeaseTiming()
 
 
 class WallClock(VirtualClock):
@@ -49,9 +51,9 @@ class HostClock(aj.SystemClock):
 class SimulatedWorker:
     """A lease that is driven by the real heartbeat and rescue functions."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, seconds: float = DEFAULT.seconds) -> None:
         self.clock = HostClock()
-        self.lease = Lease(clock=self.clock)
+        self.lease = Lease(clock=self.clock, seconds=seconds)
         self.lost: list[str] = []
         self.is_awake = True
         self._store = store
@@ -62,13 +64,13 @@ class SimulatedWorker:
         self.clock.at += TICK_SECONDS
         if self.clock.at >= self._next_heartbeat:
             await send_heartbeat(self._store, self.lease, self.lost.append)
-            self._next_heartbeat = self.clock.at + HEARTBEAT_INTERVAL
+            self._next_heartbeat = self.clock.at + self.lease.timing.heartbeat_interval
         if self.clock.at >= self._next_rescue:
             await self.run_rescue()
 
     async def run_rescue(self) -> None:
         await rescue(core_on(self._store, self.clock), self.lease)
-        self._next_rescue = self.clock.at + RESCUE_INTERVAL
+        self._next_rescue = self.clock.at + self.lease.rescue_interval
 
 
 class Fleet:
@@ -135,6 +137,30 @@ async def test_dead_worker_is_detected_within_twenty_seconds_despite_clock_jumps
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
+@pytest.mark.parametrize("seconds", [3, 15, 60])
+async def test_worker_is_judged_by_its_own_lease(fleet: Fleet, seconds: float) -> None:
+    worker = SimulatedWorker(fleet.store, seconds)
+    await begin_lease(fleet.store, worker.lease)
+    fleet.workers.append(worker)
+    fleet.runs.append((await taken(fleet.store, str(worker.lease.owner))).run_id)
+    await fleet.pass_time(20)
+    worker.is_awake = False
+    await fleet.pass_time(worker.lease.timing.abandon_after - worker.lease.age)
+    assert await fleet.states() == [RUNNING] * 4
+    await fleet.pass_time(seconds / 15 + 2 * worker.lease.timing.rescue_interval + 2 * TICK_SECONDS)
+    assert await fleet.states() == [RUNNING, RUNNING, RUNNING, LOST]
+
+
+def test_lease_is_shortened_only_right_after_a_heartbeat() -> None:
+    clock = HostClock()
+    draining = Lease(clock=clock)
+    clock.at += 4
+    assert not draining.shorten()
+    draining.record_renewal(clock.at)
+    assert draining.shorten()
+    assert draining.timing.seconds == 3
+
+
 async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     sleeper = fleet.workers[1]
@@ -143,7 +169,7 @@ async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet:
     await fleet.pass_time(60)
     sleeper.is_awake = True
     assert sleeper.lease.claiming_owner == before  # Its monotonic clock was stopped.
-    await fleet.pass_time(HEARTBEAT_INTERVAL)
+    await fleet.pass_time(DEFAULT.heartbeat_interval)
     assert sleeper.lost == [before]
     assert sleeper.lease.claiming_owner not in (None, before)
     await fleet.pass_time(30)
@@ -194,12 +220,13 @@ async def test_silent_local_worker_stays_alive_until_it_surrenders_its_runs(
 def test_stalled_process_retries_the_heartbeat_before_it_is_overdue() -> None:
     clock = HostClock()
     stalled = Lease(clock=clock)
+    overdue = OverdueCheck(stalled)
     clock.at += 40
     assert stalled.age == 40
     for _ in range(5):
-        assert stalled.overdue() == 0
+        assert overdue.read() == 0
         clock.at += 1
-    assert stalled.overdue() == 45 > ABANDON_AFTER_SECONDS
+    assert overdue.read() == 45 > DEFAULT.abandon_after
 
 
 async def test_locked_database_does_not_age_the_only_workers_lease(tmp_path: Path) -> None:
@@ -209,7 +236,7 @@ async def test_locked_database_does_not_age_the_only_workers_lease(tmp_path: Pat
     worker = SimulatedWorker(store)
     second = SimulatedWorker(store)
     await begin_lease(store, worker.lease)
-    age = CANCEL_AFTER_SECONDS - 1
+    age = DEFAULT.cancel_after - 1
     with closing(sqlite3.connect(tmp_path / "runs.db", isolation_level=None)) as writer:
         writer.execute("BEGIN IMMEDIATE")
         worker.clock.at += age
@@ -236,13 +263,13 @@ async def test_long_database_lock_does_not_cancel_the_only_workers_runs(
         return "done"
 
     async with make_runtime(long) as runtime:
-        handle = await long.dispatch(2 * CANCEL_AFTER_SECONDS)
+        handle = await long.dispatch(2 * DEFAULT.cancel_after)
         async for entry in handle.events():
             if entry.state is RUNNING:
                 break
         with closing(sqlite3.connect(tmp_path / "runs.db", isolation_level=None)) as writer:
             writer.execute("BEGIN IMMEDIATE")
-            await asyncio.sleep(1.8 * CANCEL_AFTER_SECONDS)
+            await asyncio.sleep(1.8 * DEFAULT.cancel_after)
             writer.execute("ROLLBACK")
         assert await handle.result(timeout=60) == "done"
         assert [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)] == [aj.Outcome.SUCCEEDED]

@@ -25,6 +25,7 @@ from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
 from actorjobs._store.sql import pooled
 from actorjobs._support.clock import VirtualClock
+from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker import heartbeat
 from actorjobs._worker.worker import Worker
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
@@ -201,7 +202,7 @@ async def test_new_worker_with_different_schedules_becomes_a_leader(
     every_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Older workers do not dispatch the runs of a newly deployed schedule."""
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
+    monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.2)
     new = aj.Runtime(store=every_url, jobs=[echo], schedules=[aj.Schedule("new", job=echo.envelope(1), every=1)])
     async with new_runtime(every_url, "near"), new_runtime(every_url, "near"), new_runtime(every_url, "near"), new:
         await until(lambda: new.statistics()["far"].performed)
@@ -271,7 +272,7 @@ def count_connections(runtime: aj.Runtime) -> int:
 
 
 async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
+    monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.2)
     monkeypatch.setattr(pooled, "IDLE_CONNECTION_SECONDS", 0.1)
     async with new_runtime(any_url) as runtime, new_runtime(any_url).client() as client:
         await asyncio.gather(*(runtime.store.now() for _ in range(200)))
@@ -297,7 +298,7 @@ async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pyte
 async def test_blocked_loop_renews_its_lease_on_another_connection(
     any_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.1)
+    monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.1)
     monkeypatch.setattr(heartbeat, "MAIN_LOOP_SECONDS", 0.1)
     async with new_runtime(any_url) as runtime:
         lease = get_worker(runtime).lease

@@ -13,17 +13,19 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
+from actorjobs._model.lifecycle import POISON_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.records import WorkerInfo
+from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker import heartbeat
 from actorjobs._worker.heartbeat import Heartbeat, OpenStore, begin_lease, send_heartbeat
 from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_directory
@@ -220,45 +222,31 @@ def lost_claim(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Cl
 
 
 def test_lost_attempt_counts_only_against_suspect_runs() -> None:
+    workers = [
+        WorkerInfo(id="blocked", host="", boot_id="", pid=1, blocking_run_id="named"),
+        WorkerInfo(id="draining", host="", boot_id="", pid=1, is_draining=True),
+    ]
     runs = [
-        lost_claim("w1", "plain", 0),
-        lost_claim("w1", "suspect", 2),
-        lost_claim("w2", "alone", 1),
-        lost_claim("w3", "named", 0),
+        lost_claim("crowded", "plain", 0),
+        lost_claim("crowded", "candidate", 2),
+        lost_claim("crowded", "fifth loss", POISON_THRESHOLD - 1),
+        lost_claim("first", "second loss alone", 1),
+        lost_claim("second", "third loss alone", 2),
+        lost_claim("blocked", "named", 0),
+        lost_claim("blocked", "neighbor", 4),
+        lost_claim("draining", "deployed", 2),
     ]
-    runs += [lost_claim("w3", "neighbor", 4), lost_claim("w4", "poison", POISON_THRESHOLD - 1)]
-    decisions = {
-        settlement.fence.run_id: settlement.decision for settlement in rescue_settlements(runs, {"w3": "named"})
+    decisions = {settlement.fence.run_id: settlement.decision for settlement in rescue_settlements(runs, workers)}
+    assert {run: (decision.lost_attempts, decision.delay, decision.reason) for run, decision in decisions.items()} == {
+        "plain": (1, 0, None),
+        "candidate": (3, 4, None),
+        "fifth loss": (5, 0, "poison"),
+        "second loss alone": (2, 2, None),
+        "third loss alone": (3, 0, "poison"),
+        "named": (1, 0, None),
+        "neighbor": (4, 0, None),
+        "deployed": (2, 0, None),
     }
-    assert {run: decision.lost_attempts for run, decision in decisions.items()} == {
-        "plain": 0,
-        "suspect": 3,
-        "alone": 2,
-        "named": 1,
-        "neighbor": 4,
-        "poison": 5,
-    }
-    assert decisions["poison"].reason == "poison"
-    assert decisions["poison"].state is aj.RunState.DEAD_LETTERED
-    assert [decisions[run].delay > 0 for run in ("plain", "named", "neighbor", "alone", "suspect")] == [
-        False,
-        False,
-        False,
-        True,
-        True,
-    ]
-
-
-def test_poison_run_is_identified_only_after_repeated_worker_losses() -> None:
-    runs = {str(number): (0, RunState.RUNNING) for number in range(20)}
-    for attempt in range(1, 8):
-        together = [run for run, (lost_attempts, _) in runs.items() if lost_attempts < POISON_CANDIDATE_THRESHOLD]
-        claims = [lost_claim("w", run, runs[run][0], attempt) for run in together or ["7"]]
-        for settlement in rescue_settlements(claims, {}):
-            runs[settlement.fence.run_id] = settlement.decision.lost_attempts, settlement.decision.state
-        if attempt == 2:
-            assert {lost_attempts for lost_attempts, _ in runs.values()} == {0}
-    assert runs["7"] == (POISON_THRESHOLD, RunState.DEAD_LETTERED)
 
 
 @pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])
@@ -280,18 +268,18 @@ async def test_job_that_blocks_the_loop_is_logged_and_keeps_its_lease(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(heartbeat, "WARN_AFTER_SECONDS", 0.3)
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
+    monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.2)
     lags: list[float] = []
 
     send = Workers.heartbeat
     is_blocking = threading.Event()
     lag_reported = threading.Event()
 
-    async def record_heartbeat(workers: Workers, owner: str, *, loop_lag: float) -> object:
+    async def record_heartbeat(workers: Workers, owner: str, *, loop_lag: float, **status: Any) -> object:
         lags.append(loop_lag)
         if is_blocking.is_set() and loop_lag > 0.5 and "test:block" in caplog.text:
             lag_reported.set()
-        return await send(workers, owner, loop_lag=loop_lag)
+        return await send(workers, owner, loop_lag=loop_lag, **status)
 
     monkeypatch.setattr(Workers, "heartbeat", record_heartbeat)
 

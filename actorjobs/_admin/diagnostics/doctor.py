@@ -31,8 +31,9 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo, WorkerInfo, WorkerMetadata, active_metadata
+from actorjobs._support.lease import LeaseTiming
 from actorjobs._support.text import plural
-from actorjobs._worker.lease import CLAIM_WITHIN_SECONDS, Lease, has_died
+from actorjobs._worker.lease import Lease, has_died
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.maintenance.retention import expire
 from actorjobs.errors import BrokerUnavailable, EncryptionKeyMissing, StoreUnavailable
@@ -203,7 +204,7 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> lis
     active = [worker for worker in workers if not worker.is_dead]
     exited = [worker for worker in active if has_died(worker)]
     unresponsive = [
-        worker for worker in active if worker in exited or _heartbeat_age(worker, now) > CLAIM_WITHIN_SECONDS
+        worker for worker in active if worker in exited or _heartbeat_age(worker, now) > LeaseTiming().claim_within
     ]
     message = f"{len(active) - len(unresponsive)} active, {len(workers) - len(active)} declared dead in the last day"
     has_worker = len(active) > len(unresponsive)

@@ -22,7 +22,7 @@ from actorjobs._store.limits.ordering import Head
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
-from actorjobs._worker.lease import DEAD_AFTER_SECONDS, has_died
+from actorjobs._worker.lease import has_died
 from actorjobs.errors import StepFailed
 
 MAX_RUNS_AHEAD: Final = 1000
@@ -36,7 +36,6 @@ MAX_REJECTIONS_SHOWN: Final = 3
 LAST_ERROR: Final = "Its last error was"
 HIDDEN: Final = ""
 """The placeholder for the name of a run or batch that the caller may not see."""
-HEARTBEAT_TIMEOUT: Final = timedelta(seconds=DEAD_AFTER_SECONDS)
 UNAVAILABLE: Final = "unavailable"
 LIMITED: Final = "limited"
 STOPPED: Final = (UNAVAILABLE, LIMITED, "unknown job", "newer version")
@@ -161,7 +160,9 @@ def _is_gone(worker: WorkerInfo, now: datetime) -> bool:
     """Check whether the worker has died, using its heartbeat as a fallback."""
     died = has_died(worker)
     return died or (
-        died is None and worker.last_heartbeat_at is not None and now - worker.last_heartbeat_at > HEARTBEAT_TIMEOUT
+        died is None
+        and worker.last_heartbeat_at is not None
+        and now - worker.last_heartbeat_at > timedelta(seconds=worker.lease)
     )
 
 
@@ -353,8 +354,8 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
     yield from _explain_cancellation(run, snapshot)
     if owner.last_heartbeat_at is not None:
         age = snapshot.now - owner.last_heartbeat_at
-        lease = f"renewed the lease {format_duration(age)} ago (timeout: {DEAD_AFTER_SECONDS:g} s)"
-        if age.total_seconds() > DEAD_AFTER_SECONDS:
+        lease = f"renewed the lease {format_duration(age)} ago (timeout: {owner.lease:g} s)"
+        if age.total_seconds() > owner.lease:
             lease = f"has not renewed the lease for {format_duration(age)}. If the worker died, the run will be rescued"
         yield status, f"Its worker {lease}."
 
@@ -552,7 +553,7 @@ def _explain_position(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, st
     if run.lost_attempts >= POISON_CANDIDATE_THRESHOLD:
         sentence = (
             f"Its worker was lost {run.lost_attempts} times in a row while running it. "
-            "Each process executes only one such run at a time, and the retry delay grows after every crash."
+            "A worker performs such a run alone, and dead-letters it if it crashes the worker again."
         )
         yield "poison candidate", sentence
     status = "busy" if running >= slots else "queued"

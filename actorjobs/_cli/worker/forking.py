@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import selectors
 import signal
 import subprocess
 import sys
@@ -37,17 +38,36 @@ def import_drivers(settings: Settings) -> None:
     run_on_uvloop(load())
 
 
-class Parent:
-    """The signal handling and process creation of a supervisor.
+class ChildPipe:
+    """A child's standard input, which closes when the parent dies.
 
-    Children get a pipe as standard input, which closes when the parent dies. The parent
-    uses no threads or event loop because neither would survive a fork.
+    A thread in the child reads the pipe continuously, so an unread byte means that the
+    child's interpreter is not running.
     """
 
     def __init__(self) -> None:
+        self.reader, self.writer = os.pipe()
+
+    def ping(self) -> bool:
+        """Return whether the child has read the last ping, and if so, send another."""
+        with selectors.PollSelector() as selector:
+            selector.register(self.reader, selectors.EVENT_READ)
+            if selector.select(0):
+                return False
+        os.write(self.writer, b".")
+        return True
+
+
+class Parent:
+    """The signal handling and process creation of a supervisor.
+
+    The parent uses no threads or event loop because neither would survive a fork.
+    """
+
+    def __init__(self, children: int) -> None:
         self.stop_requests = 0
         """The number of stop signals received."""
-        self._parent_pipe = os.pipe()
+        self.pipes = [ChildPipe() for _ in range(children)]
         self._wakeup_reader, self._wakeup_writer = os.pipe()
         os.set_blocking(self._wakeup_writer, False)
         self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
@@ -61,7 +81,7 @@ class Parent:
         if select.select([self._wakeup_reader], [], [], timeout)[0]:
             os.read(self._wakeup_reader, 1024)
 
-    def fork(self, target: Callable[[], int]) -> int:
+    def fork(self, index: int, target: Callable[[], int]) -> int:
         """Fork a child that runs `target`, and return its PID.
 
         In the child, this raises `SystemExit` with the status that `target` returns.
@@ -72,19 +92,20 @@ class Parent:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         pid = os.fork()
         if pid == 0:
-            self._init_child()
+            self._init_child(index)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         if pid == 0:
             raise SystemExit(target())
         return pid
 
-    def _init_child(self) -> None:
+    def _init_child(self, index: int) -> None:
         """Reset a forked child to match a freshly spawned interpreter."""
         signal.set_wakeup_fd(-1)
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
-        os.dup2(self._parent_pipe[0], _STDIN)
-        for fd in {*self._parent_pipe, self._wakeup_reader, self._wakeup_writer} - {_STDIN}:
+        os.dup2(self.pipes[index].reader, _STDIN)
+        pipes = [fd for pipe in self.pipes for fd in (pipe.reader, pipe.writer)]
+        for fd in {*pipes, self._wakeup_reader, self._wakeup_writer} - {_STDIN}:
             os.close(fd)
         os.environ[CHILD_VARIABLE] = "1"
         clear_exit_handlers()
@@ -92,13 +113,13 @@ class Parent:
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         os.setsid()
 
-    def spawn(self, arguments: Sequence[str]) -> int:
+    def spawn(self, index: int, arguments: Sequence[str]) -> int:
         """Spawn `actorjobs` with these arguments and return the child's PID."""
         # os.posix_spawn cannot start a session if Python was built for an old glibc, as on conda-forge.
         process = subprocess.Popen(
             [sys.executable, "-m", "actorjobs", *arguments],
             env=os.environ | {CHILD_VARIABLE: "1"},
-            stdin=self._parent_pipe[0],
+            stdin=self.pipes[index].reader,
             start_new_session=True,
         )
         process.returncode = 0  # The supervisor reaps the process, so Popen must not.

@@ -42,6 +42,7 @@ def run_supervisor(
     burst: bool = False,
     time_limit: float | None = None,
     max_memory: int | None = None,
+    freeze_timeout: float | None = None,
 ) -> int:
     """Supervise worker processes until a signal arrives, and return the worst status.
 
@@ -54,6 +55,7 @@ def run_supervisor(
         burst: Do not replace a process that exits because it has no work left.
         time_limit: Stop all processes gracefully after this many seconds.
         max_memory: Replace a process that uses more than this many megabytes.
+        freeze_timeout: Kill and replace a process that is frozen for this many seconds.
 
     Raises:
         InvalidOption: The supervisor's own memory use already reaches `max_memory`.
@@ -65,7 +67,7 @@ def run_supervisor(
             f"--max-memory {max_memory} is too low. Importing the application already uses {megabytes} MB."
         )
     hazard = find_fork_hazard()
-    parent = Parent()
+    parent = Parent(processes)
     if hazard is None:
         flush_open_files()  # Otherwise each child would flush its own copy of the buffers.
         freeze_gc()
@@ -77,10 +79,12 @@ def run_supervisor(
         )
 
     def start(index: int) -> int:
-        return parent.fork(lambda: target(index)) if hazard is None else parent.spawn(command(index))
+        return parent.fork(index, lambda: target(index)) if hazard is None else parent.spawn(index, command(index))
 
     slots = [_Slot(index) for index in range(processes)]
-    return _Supervisor(slots, parent, start, burst=burst, time_limit=time_limit, max_memory=max_memory).run()
+    return _Supervisor(
+        slots, parent, start, burst=burst, time_limit=time_limit, max_memory=max_memory, freeze_timeout=freeze_timeout
+    ).run()
 
 
 @dataclass(slots=True)
@@ -96,6 +100,8 @@ class _Slot:
     started_at: float = 0.0
     restart_at: float = 0.0
     backoff: float = INITIAL_BACKOFF
+    answered_pings: int = 0
+    frozen_seconds: float = 0.0
 
     @property
     def has_usage_error(self) -> bool:
@@ -124,7 +130,10 @@ class _Supervisor:
         burst: bool,
         time_limit: float | None,
         max_memory: int | None,
+        freeze_timeout: float | None,
     ) -> None:
+        self._freeze_timeout = freeze_timeout
+        self._pinged_at = time.monotonic()
         self._slots = slots
         self._parent = parent
         self._start = start
@@ -142,6 +151,7 @@ class _Supervisor:
             for slot in self._slots:
                 self._supervise(slot)
             self._recycle_oversized()
+            self._kill_frozen()
             self._notifier.heartbeat()
             self._parent.wait(min(POLL_INTERVAL, self._notifier.heartbeat_interval or POLL_INTERVAL))
         return max(slot.status for slot in self._slots)
@@ -167,6 +177,7 @@ class _Supervisor:
             if slot.should_run and not self._stop_requests and time.monotonic() >= slot.restart_at:
                 slot.pid = self._start(slot.index)
                 slot.signals = 0
+                slot.answered_pings = 0
                 slot.started_at = time.monotonic()
             return
         if self._stop_requests and not slot.signals:
@@ -190,6 +201,28 @@ class _Supervisor:
         logger.error(message, slot.index + 1, status, slot.backoff)
         slot.restart_at = time.monotonic() + slot.backoff
         slot.backoff = min(slot.backoff * 2, MAX_BACKOFF)
+
+    def _kill_frozen(self) -> None:
+        """Kill the processes that have not answered a ping within the freeze timeout."""
+        if self._freeze_timeout is None:
+            return
+        now = time.monotonic()
+        elapsed = min(now - self._pinged_at, 2 * POLL_INTERVAL)  # The supervisor may have been paused too.
+        self._pinged_at = now
+        for slot in self._slots:
+            if slot.pid is None:
+                continue
+            if self._parent.pipes[slot.index].ping():
+                slot.answered_pings += 1
+                slot.frozen_seconds = 0.0
+            elif slot.answered_pings > 1:  # The first ping needs no answer, and a starting process gives none.
+                slot.frozen_seconds += elapsed
+            if slot.frozen_seconds >= self._freeze_timeout:
+                logger.error(
+                    "Worker process %d has been frozen for %g s; killing it", slot.index + 1, self._freeze_timeout
+                )
+                slot.frozen_seconds = 0.0
+                os.kill(slot.pid, signal.SIGKILL)
 
     def _recycle_oversized(self) -> None:
         """Gracefully restart processes that exceed the memory limit, one at a time."""

@@ -140,7 +140,7 @@ class Job(Generic[P, R, C]):
     deadline: ClassVar[Duration | None] = None
     max_size: ClassVar[int] = LIMITS.payload
     isolation: ClassVar[Isolation | None] = None
-    on_lease_loss: ClassVar[OnLeaseLoss] = "cancel"
+    on_lease_loss: ClassVar[OnLeaseLoss | None] = None
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
     chunk: ClassVar[Chunk | None] = None
     definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())

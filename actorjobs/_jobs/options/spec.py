@@ -341,8 +341,8 @@ class JobOptions(_SharedOptions, total=False):
     on_lease_loss: Annotated[OnLeaseLoss, partial(check_choice, choices=OnLeaseLoss)]
     """The handler's behavior when its worker loses the lease.
 
-    `"cancel"` (the default) cancels the handler. `"continue"` lets it finish, but its
-    result may be discarded because another worker can take over the run.
+    `"cancel"` cancels the handler. `"continue"` lets it finish, although another worker
+    may perform the run at the same time. Defaults to the runtime's `on_lease_loss`.
     """
     limits: Annotated[Limit | Sequence[Limit] | None, check_limits]
     """Up to five `Concurrency`, `Rate`, `Breaker`, or `Ordered` limits for all workers."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cache
 
@@ -14,6 +14,7 @@ from actorjobs._store.schema.columns import MICROSECOND
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
 from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
+from actorjobs._support.lease import DEFAULT_LEASE
 
 _LOCK_INFO_KEY = "locked name"
 MAX_LEADERS = 3
@@ -44,7 +45,8 @@ def _build_heartbeat_statements(syntax: SqlSyntax, *, binds_time: bool) -> Seque
     if binds_time:
         now = ":now"
         last_heartbeat_at = "CASE WHEN last_heartbeat_at = :now THEN :at ELSE :now END"
-    renew = f"UPDATE actorjobs_workers SET last_heartbeat_at = {last_heartbeat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
+    renew = f"""UPDATE actorjobs_workers SET last_heartbeat_at = {last_heartbeat_at}, loop_lag = :loop_lag,
+  lease = :lease, is_draining = :is_draining WHERE {_ALIVE}"""
     rank = _RANK_SQL.format(now=now, fresh=syntax.seconds.format(FRESH_SECONDS))
     if syntax.has_returning:
         return [statement(syntax, f"{renew} RETURNING {rank}")]
@@ -53,6 +55,9 @@ def _build_heartbeat_statements(syntax: SqlSyntax, *, binds_time: bool) -> Seque
 
 class Workers(Repository):
     """The leases of worker processes, available as `store.workers`."""
+
+    has_name_locks = False
+    """Whether a heartbeat has locked a worker's name, which SQLite and PgBouncer rule out."""
 
     @writes
     def register(self, connection: Connection, worker: WorkerInfo) -> datetime:
@@ -66,6 +71,8 @@ class Workers(Repository):
                 boot_id=worker.boot_id,
                 pid=worker.pid,
                 lock_path=worker.lock_path,
+                lease=worker.lease,
+                is_draining=worker.is_draining,
                 started_at=now,
                 last_heartbeat_at=now,
             )
@@ -77,12 +84,14 @@ class Workers(Repository):
         """Save the import paths of this process's handlers, for clients without the jobs."""
         self._context.scripts.save(connection)
 
-    async def heartbeat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
+    async def heartbeat(
+        self, owner: str, *, loop_lag: float = 0.0, lease: float = DEFAULT_LEASE, is_draining: bool = False
+    ) -> int | None:
         """Renew the lease and count the older active workers, up to `MAX_LEADERS`.
 
-        Workers with a stalled event loop are not counted. Workers with a different
-        schedules digest are not counted either, because each version of the application
-        needs its own leaders.
+        Workers that are draining or have a stalled event loop are not counted. Workers
+        with a different schedules digest are not counted either, because each version
+        of the application needs its own leaders.
 
         Other workers treat a change in `last_heartbeat_at` as proof of life. While a
         worker cannot send heartbeats, its open connection is the proof instead (see
@@ -92,15 +101,16 @@ class Workers(Repository):
         Returns:
             The number of older workers, or `None` if this worker was declared dead.
         """
+        status = {"loop_lag": loop_lag, "lease": lease, "is_draining": is_draining}
         await self._context.database.close_idle()
         return await self._context.database.write(
-            lambda connection: self._send_heartbeat(connection, owner, loop_lag), only="one write"
+            lambda connection: self._send_heartbeat(connection, owner, status), only="one write"
         )
 
-    def _send_heartbeat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
+    def _send_heartbeat(self, connection: Connection, owner: str, status: Mapping[str, object]) -> int | None:
         self._lock_name(connection, owner)
         dialect = self._context.dialect
-        values: dict[str, object] = {"owner": owner, "loop_lag": loop_lag}
+        values: dict[str, object] = {"owner": owner, **status}
         if dialect.binds_time:
             now = self._context.clock.now()
             values |= {"now": now, "at": now + MICROSECOND}
@@ -111,6 +121,7 @@ class Workers(Repository):
     def _lock_name(self, connection: Connection, owner: str) -> None:
         if connection.info.get(_LOCK_INFO_KEY) != owner and self._context.dialect.lock_name(connection, owner):
             connection.info[_LOCK_INFO_KEY] = owner
+            self.has_name_locks = True
 
     @reads
     def without_connection(self, connection: Connection, silent: Sequence[WorkerInfo]) -> Sequence[WorkerInfo]:
@@ -208,6 +219,8 @@ _INFO_COLUMNS = (
     "last_heartbeat_at",
     "blocking_run_id",
     "loop_lag",
+    "lease",
+    "is_draining",
 )
 
 

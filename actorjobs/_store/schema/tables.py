@@ -120,13 +120,13 @@ Most runs need one attempt, and the row of a succeeded run never changes its att
 success has an error if its result was rejected, and a log if its handler logged.
 """
 
-RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2"
-"""The condition that worker `w` is alive and its event loop is responsive."""
+RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2 AND NOT w.is_draining"
+"""The condition that worker `w` is alive, responsive, and not shutting down."""
 
 FRESH_SECONDS = 10
 """The maximum heartbeat age of a worker that other workers rely on.
 
-Workers send a heartbeat every 5 seconds.
+Workers send a heartbeat at least every 5 seconds.
 """
 
 SAME_SCHEDULES_SQL = "(me.schedules IS NULL OR w.schedules = me.schedules)"

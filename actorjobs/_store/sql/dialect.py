@@ -235,7 +235,7 @@ class Dialect(ABC):
 
         The lock is held until the connection closes.
         """
-        return True
+        return False
 
     def is_locked(self, connection: Connection, name: str) -> bool:
         return False

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
+import os
+import threading
+import time
 from collections.abc import Sequence
 
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._model.run import CancelReason
-from actorjobs._worker.lease import ABANDON_AFTER_SECONDS, CANCEL_AFTER_SECONDS, Lease
+from actorjobs._support.subprocesses import stop_subprocesses
+from actorjobs._worker.heartbeat import EXIT_STUCK
+from actorjobs._worker.lease import Lease, OverdueCheck
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
-
-CHECK_INTERVAL = 0.5
 
 
 class LeaseGuard:
@@ -24,10 +27,12 @@ class LeaseGuard:
         self._pools = pools
         self._executor = executor
         self._is_overdue = False
+        self._overdue = OverdueCheck(lease)
+        self._watchdog: threading.Thread | None = None
 
     @property
     def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="lease guard", interval=CHECK_INTERVAL, run=self._check)
+        return MaintenanceTask(name="lease guard", interval=self._lease.timing.check_interval, run=self._check)
 
     def declared_dead(self, owner: str) -> None:
         """Cancel the attempts that were claimed under a revoked lease."""
@@ -36,17 +41,47 @@ class LeaseGuard:
             if attempt.claim.owner == owner:
                 attempt.cancel(CancelReason.LOST)
 
-    async def _check(self) -> None:
-        age = self._lease.overdue()
+    def shorten_lease(self) -> bool:
+        """Shorten a draining worker's lease, and return whether this call did so.
+
+        A draining worker is likely to be killed, and a short lease lets its runs resume
+        sooner. It also leaves handlers too little time to clean up, so a watchdog thread
+        ends the process before another worker can take over a handler that is still
+        running. Call this only in a dedicated worker process. It is thread-safe.
+        """
+        attempts = list(self._executor.running.values())
+        if self._watchdog is not None or not attempts or any(attempt.survives_lease for attempt in attempts):
+            return False
+        if not self._lease.shorten():
+            return False
+        self._watchdog = threading.Thread(target=self._exit_if_overdue, name="actorjobs-lease-watchdog", daemon=True)
+        self._watchdog.start()
+        return True
+
+    def _exit_if_overdue(self) -> None:
+        timing = self._lease.timing
+        overdue = OverdueCheck(self._lease)
+        while self._executor.running or not all(pool.is_idle for pool in self._pools):
+            attempts = list(self._executor.running.values())
+            if overdue.read() >= timing.abandon_after and any(attempt.is_executing for attempt in attempts):
+                logger.critical("The lease expired during shutdown while handlers were still running. Exiting.")
+                stop_subprocesses(0)
+                os._exit(EXIT_STUCK)
+            time.sleep(timing.check_interval / 2)
+
+    async def _check(self) -> float:
+        timing = self._lease.timing
+        age = self._overdue.read()
         was_overdue = self._is_overdue
-        self._is_overdue = age >= CANCEL_AFTER_SECONDS
+        self._is_overdue = age >= timing.cancel_after
         if self._is_overdue and self._executor.running:
             if not was_overdue:
                 logger.error("The lease has not been renewed for %.1f s. Canceling running handlers.", age)
             cancel_work(self._pools, self._executor, CancelReason.LOST)
-        if age >= ABANDON_AFTER_SECONDS:
+        if age >= timing.abandon_after:
             self._lease.surrender()
             self._executor.abandon_all(CancelReason.LOST)
+        return timing.check_interval
 
 
 def cancel_work(pools: Sequence[Pool], executor: Executor, reason: CancelReason) -> None:

@@ -11,19 +11,20 @@ from functools import partial
 from itertools import groupby
 
 from actorjobs._engine.executor import Executor, previous_attempt
+from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement, release_claim
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, AttemptResult, decide
+from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._worker.lease import HEARTBEAT_INTERVAL, Lease, find_stale_locks, has_died, remove_lock_file
+from actorjobs._support.lease import LeaseTiming
+from actorjobs._worker.lease import Lease, find_stale_locks, has_died, remove_lock_file
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
-from actorjobs.errors import ValueRejected
+from actorjobs.errors import StoreUnavailable, ValueRejected
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
 
-RESCUE_INTERVAL = 2.0
 RESCUE_LIMIT = 500
 ORPHANED_AFTER_SECONDS = 10.0
 
@@ -31,26 +32,32 @@ ORPHANED_AFTER_SECONDS = 10.0
 def rescue_task(
     services: Services, lease: Lease, maintenance: Maintenance, *, count_lost_attempts: bool
 ) -> MaintenanceTask:
-    async def run() -> bool:
+    async def run() -> bool | float:
         is_only_worker = not maintenance.may_have_work("rescue")
         if is_only_worker and lease.is_polling_leader and not lease.may_have_lost_runs({lease.owner or ""}):
             return False
-        return await rescue(services, lease, count_lost_attempts=count_lost_attempts)
+        try:
+            return await rescue(services, lease, count_lost_attempts=count_lost_attempts) or lease.rescue_interval
+        except StoreUnavailable:
+            lease.record_outage()  # The outage may be too brief to affect this lease, but not a shorter one.
+            raise
 
-    return MaintenanceTask(name="rescue", interval=RESCUE_INTERVAL, run=run)
+    return MaintenanceTask(name="rescue", interval=LeaseTiming().rescue_interval, run=run)
 
 
-def reconcile_task(services: Services, lease: Lease, maintenance: Maintenance, executor: Executor) -> MaintenanceTask:
+def reconcile_task(
+    services: Services, lease: Lease, maintenance: Maintenance, executor: Executor, pools: Sequence[Pool]
+) -> MaintenanceTask:
     reconciler = Reconciler(services, lease)
 
     def running() -> dict[str, int]:
-        return {run_id: attempt.claim.attempt for run_id, attempt in executor.running.items()}
+        return {run_id: attempt for pool in pools for run_id, attempt in pool.load.claimed.items()}
 
     async def run() -> None:
         if executor.running or maintenance.may_have_work("reconcile"):
             await reconciler.reconcile(running, partial(executor.cancel, reason=CancelReason.LOST))
 
-    return MaintenanceTask(name="reconcile", interval=HEARTBEAT_INTERVAL, run=run)
+    return MaintenanceTask(name="reconcile", interval=LeaseTiming().heartbeat_interval, run=run)
 
 
 async def rescue(services: Services, lease: Lease, *, count_lost_attempts: bool = True) -> bool:
@@ -58,8 +65,7 @@ async def rescue(services: Services, lease: Lease, *, count_lost_attempts: bool 
 
     The polling leaders monitor all workers. Every other worker checks only the lock
     files on its own host. With `count_lost_attempts`, a run that may have killed its
-    worker becomes a poison candidate after two lost attempts and is dead-lettered after
-    five.
+    worker becomes a poison candidate after two lost attempts. See `decide`.
     """
     store = services.store
     listed_at = lease.now()
@@ -105,11 +111,8 @@ async def _declare_dead(store: Store, exited: Sequence[WorkerInfo], silent: Sequ
 
 async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_attempts: bool) -> bool:
     """Settle lost attempts. Return `False` if all of their runs were locked."""
-    blocking_run_ids = {
-        worker.id: worker.blocking_run_id for worker in await services.store.workers.list(with_metadata=False)
-    }
     if count_lost_attempts:
-        settlements = rescue_settlements(lost, blocking_run_ids)
+        settlements = rescue_settlements(lost, await services.store.workers.list(with_metadata=False))
     else:
         settlements = [lost_settlement(claim, counts=False) for claim in lost]
     spans = await _start_spans(services, lost) if services.tracer.is_on else {}
@@ -156,42 +159,37 @@ def _attach_span(settlement: Settlement, span: AttemptSpan) -> Settlement:
     return replace(settlement, span_id=span.traceparent[36:52], trace_id=trace_id if is_new_trace else None)
 
 
-def rescue_settlements(lost: Sequence[Claim], blocking_run_ids: Mapping[str, str | None]) -> list[Settlement]:
-    """Return the settlements for lost attempts.
-
-    `blocking_run_ids` maps each worker ID to the run that was blocking its event loop.
-    """
+def rescue_settlements(lost: Sequence[Claim], workers: Sequence[WorkerInfo]) -> list[Settlement]:
+    """Return the settlements for lost attempts, given the rows of their workers."""
+    workers_by_id = {worker.id: worker for worker in workers}
     settlements: list[Settlement] = []
     for owner, group in groupby(sorted(lost, key=lambda claim: claim.owner), key=lambda claim: claim.owner):
         claims = list(group)
-        suspects = _find_suspects(claims, blocking_run_ids.get(owner))
-        settlements += [lost_settlement(claim, counts=claim.run_id in suspects) for claim in claims]
+        suspects = _find_suspects(claims, workers_by_id.get(owner))
+        settlements += [
+            lost_settlement(claim, counts=claim.run_id in suspects, is_sole_suspect=len(suspects) == 1)
+            for claim in claims
+        ]
     return settlements
 
 
-def _find_suspects(claims: Sequence[Claim], blocking_run_id: str | None) -> set[str]:
+def _find_suspects(claims: Sequence[Claim], worker: WorkerInfo | None) -> set[str]:
     """Return the IDs of the runs that the loss of their worker counts against.
 
-    In order of preference, these are the run that blocked the event loop, the existing
-    poison candidates, or the worker's only run.
-
-    If the worker had several ordinary runs, the machine probably failed. The loss then
-    counts against a run only if its attempts exceed its failures by more than two,
-    which suggests that it has been lost before. A run that keeps crashing its worker is
-    thus eventually identified, even if it never runs alone.
+    That is the run that blocked the event loop, or else every run. A draining worker
+    was probably killed by its process manager, which is no fault of its runs.
     """
-    if blocking_run_id:
-        return {blocking_run_id}
-    candidates = {claim.run_id for claim in claims if claim.lost_attempts >= POISON_CANDIDATE_THRESHOLD}
-    if candidates or len(claims) == 1:
-        return candidates or {claims[0].run_id}
-    return {claim.run_id for claim in claims if claim.attempt - claim.failures > POISON_CANDIDATE_THRESHOLD}
+    if worker is not None and worker.blocking_run_id:
+        return {worker.blocking_run_id}
+    if worker is not None and worker.is_draining:
+        return set()
+    return {claim.run_id for claim in claims}
 
 
-def lost_settlement(claim: Claim, *, counts: bool = True) -> Settlement:
+def lost_settlement(claim: Claim, *, counts: bool = True, is_sole_suspect: bool = False) -> Settlement:
     """Return the settlement for an attempt whose worker died."""
     error = ErrorInfo(name="WorkerLost", message=f"Worker {claim.owner} died or lost its lease during the attempt.")
-    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts))
+    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_sole_suspect=is_sole_suspect))
     return Settlement(claim=claim, outcome=Outcome.LOST, decision=decision, error=error)
 
 
@@ -207,8 +205,8 @@ class Reconciler:
     async def reconcile(self, get_running: Callable[[], Mapping[str, int]], cancel_lost: Callable[[str], None]) -> None:
         """Release orphaned claims, and cancel attempts that have lost their claim.
 
-        A claim is orphaned if the store assigns it to this worker but it is not running
-        here. `get_running()` returns the attempt number of each run in this process, by
+        A claim is orphaned if the store assigns it to this worker but no pool has
+        it. `get_running()` returns the attempt number of each run in this process, by
         run ID.
         """
         owner = self._lease.owner

@@ -59,7 +59,7 @@ T = TypeVar("T")
 LOCK_TIMEOUT_SECONDS = 4.0
 """The lock timeout, short enough for a heartbeat to fail in time.
 
-A blocked heartbeat must fail before `CANCEL_AFTER_SECONDS` have passed.
+A blocked heartbeat must fail before the default lease is overdue.
 """
 POLL_SECONDS = 0.025
 """The minimum interval between notifications, and the poll interval if a commit is due."""
