@@ -20,7 +20,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs.errors import InvalidOption
 
-__all__ = ["DEFAULT_STORE", "EMBEDDED", "Settings", "load_settings"]
+__all__ = ["Settings"]
 
 DEFAULT_STORE = "sqlite:///actorjobs.db"
 """The default database URL, a SQLite file in the current directory."""
@@ -77,9 +77,9 @@ class Settings(BaseSettings):
     `[tool.actorjobs]` table of `pyproject.toml` in the current directory. The
     environment takes precedence. Durations are in seconds.
 
-    Use `load_settings()` or `Runtime.settings` to get an instance. Both also read
-    `store_url`, `broker_url`, and `encryption_keys` from the file named by
-    `ACTORJOBS_<NAME>_FILE`, if that variable is set.
+    Use `Runtime.settings` to get an instance. It also reads `store_url`, `broker_url`,
+    and `encryption_keys` from the file named by `ACTORJOBS_<NAME>_FILE`, if that
+    variable is set.
     """
 
     model_config = SettingsConfigDict(

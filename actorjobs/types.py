@@ -4,7 +4,6 @@ from actorjobs._jobs.context import JobLogger
 from actorjobs._jobs.declare.function import ArgsJob, ChunkDecorator, JobDecorator, PayloadJob
 from actorjobs._jobs.declare.injection import Injector, Supply
 from actorjobs._jobs.declare.schedule import DjangoTask
-from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Callbacks
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, ChainLink, Dispatchable, JobClass
 from actorjobs._jobs.durable.context import BranchGroup, StepOptions, WaitSource
@@ -37,7 +36,6 @@ __all__ = [
     "Callbacks",
     "ChainLink",
     "ChunkDecorator",
-    "Definition",
     "DispatchMiddleware",
     "Dispatchable",
     "DjangoTask",

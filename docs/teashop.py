@@ -237,8 +237,10 @@ async def record_statistics(runtime: aj.Runtime) -> None:
     while True:
         await clock.sleep(10)
         await opened.counts.write()
-        backlog = await runtime.store.queues.backlog()
-        await runtime.store.statistics.record_backlog({name: queue.ready for name, queue in backlog.queues.items()})
+        backlog = await runtime._session.store.queues.backlog()
+        await runtime._session.store.statistics.record_backlog(
+            {name: queue.ready for name, queue in backlog.queues.items()}
+        )
 
 
 async def operate(web: httpx.AsyncClient) -> None:

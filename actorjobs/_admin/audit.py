@@ -49,11 +49,10 @@ class Audit:
         ```
     """
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, writer: AuditWriter) -> None:
         self._entries = services.store.audit
         self._guard = services.guard
-        self._writes = GroupCommit[Mapping[str, Any], None]("audit log", self._entries.add)
-        """Writes the entries of concurrent changes in one commit."""
+        self._writer = writer
 
     async def list(
         self,
@@ -160,9 +159,21 @@ class Audit:
         check_strings(target=target, reason=reason, tenant=tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
-        await self._writes.put(
+        await self._writer.write(
             new_audit_entry(_principal_name(None), action, target, runs=runs, reason=reason, tenant=tenant)
         )
+
+
+class AuditWriter:
+    """The writer of the audit entries for the changes that actorjobs makes itself."""
+
+    def __init__(self, services: Services) -> None:
+        self._entries = services.store.audit
+        self._writes = GroupCommit[Mapping[str, Any], None]("audit log", self._entries.add)
+
+    async def write(self, entry: Mapping[str, Any]) -> None:
+        """Write an entry, in one commit with the entries of concurrent changes."""
+        await self._writes.put(entry)
 
     async def record_start(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
         """Record a change before making it.
@@ -181,7 +192,7 @@ class Audit:
                 the change.
         """
         if not _is_suppressed.get():
-            await self._writes.put(new_audit_entry(_principal_name(by), action, target, **details))
+            await self.write(new_audit_entry(_principal_name(by), action, target, **details))
 
     async def record_done(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
         """Record a change that has already been made.

@@ -1,5 +1,8 @@
 """Create, inspect and manage batches through `runtime.batch` and `runtime.batches`."""
 
+# `Batch`, `Batches`, and `Runs` share members that applications must not use.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import asyncio
@@ -9,7 +12,7 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
 
-from actorjobs._admin.audit import Audit, suppress_entries
+from actorjobs._admin.audit import AuditWriter, suppress_entries
 from actorjobs._admin.filters import check_strings
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
@@ -21,6 +24,7 @@ from actorjobs._jobs.context import ContextInternals, current_context, running_c
 from actorjobs._jobs.dispatch.batch import PAGE_SIZE, BatchDispatcher, Callback, Callbacks, resolve_batch_tenants
 from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, effect_scope, require_step
 from actorjobs._jobs.options.spec import check_tenant
+from actorjobs._jobs.options.unique import payload_digest
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
@@ -49,7 +53,7 @@ class Batches:
     def __init__(
         self,
         services: Services,
-        audit: Audit,
+        audit: AuditWriter,
         *,
         runs: Runs,
         pipeline: DispatchPipeline,
@@ -65,7 +69,7 @@ class Batches:
         self._runs = runs
 
     @asynccontextmanager
-    async def fill(
+    async def _fill(
         self,
         name: str,
         *,
@@ -76,27 +80,7 @@ class Batches:
         catch: Callbacks = None,
         finally_: Callbacks = None,
     ) -> AsyncGenerator[Batch]:
-        """Open a batch for dispatching, and seal it when the block exits normally.
-
-        This implements `Runtime.batch`, which describes batches in full.
-
-        Args:
-            name: The name of the batch, from 1 to 128 characters.
-            key: An idempotency key for the batch, from 1 to 255 characters.
-            outer: The batch to nest this batch in.
-            tenant: The tenant of the batch. Defaults to the current tenant.
-            then: The callbacks to dispatch when all runs have succeeded.
-            catch: The callbacks to dispatch when the first run fails permanently.
-            finally_: The callbacks to dispatch when the batch finishes, whatever the
-                outcome.
-
-        Yields:
-            The batch to dispatch runs to.
-
-        Raises:
-            InvalidOption: An argument or a callback is invalid.
-            RunStateConflict: `outer` has already finished.
-        """
+        """Implement `Runtime.batch` and, if `outer` is given, `Batch.batch`."""
         require_step("Creating a batch")
         check_text(name, "the batch name", max_length=128)
         declared = {"then": then, "catch": catch, "finally": finally_}
@@ -116,7 +100,7 @@ class Batches:
                 (kind, envelope.job, fingerprint(envelope)) for kind, group in callbacks.items() for envelope in group
             )
             rounds = await self._load_rounds(handler)
-            outer_id = None if outer is None else outer.first_id
+            outer_id = None if outer is None else outer._first_id
             signature = encode([name, tenant, calls, outer_id, len(rounds)])
 
         async def enter() -> tuple[str, bool]:
@@ -132,8 +116,8 @@ class Batches:
         batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
         if is_resumed:
             prior = _PriorDispatches(self._store, batch, self._dispatcher, enter=enter)
-            batch.accept_remaining = prior.accept_remaining
-            batch.enter_next = prior.enter_next
+            batch._accept_remaining = prior.accept_remaining
+            batch._enter_next = prior.enter_next
         yield batch
         await self._seal(batch.id)
 
@@ -144,7 +128,7 @@ class Batches:
         try:
             return await self._store.batches.open(new_batch_id, name, parent=parent, tenant=tenant, key=key)
         except RunStateConflict:  # The outer batch has finished.
-            if outer is None or outer.enter_next is None or not await outer.enter_next():
+            if outer is None or outer._enter_next is None or not await outer._enter_next():
                 raise
         return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
 
@@ -165,7 +149,7 @@ class Batches:
             attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
         return [attempt.ended_at for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.ended_at]
 
-    def skip_to(self, batch: Batch) -> AcceptMany:
+    def _skip_to(self, batch: Batch) -> AcceptMany:
         """Build a dispatch function that skips runs dispatched by earlier attempts.
 
         Args:
@@ -297,7 +281,7 @@ class Batches:
                 previous = info
                 await asyncio.sleep(EVENT_POLL_SECONDS)
 
-    async def page(
+    async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
         """List one page of a batch's runs in dispatch order.
@@ -390,7 +374,7 @@ class Batches:
         await self._guard.batch("retry", info.tenant)
         check_strings(reason=reason, by=by)
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
-        async with self._runs.hold_batch(batch_id):
+        async with self._runs._hold_batch(batch_id):
             await self._store.dependencies.resume(batch_id)
             with suppress_entries():
                 for child_id in await self._store.batches.list_unfinished_children(batch_id):
@@ -575,7 +559,10 @@ def _is_duplicate(run: Run, envelope: Envelope) -> bool:
     if envelope.unique is None or run.job != envelope.job or envelope.tenant not in (None, run.tenant):
         return False
     digest = unique_digest(envelope)
-    return digest is not None and Unique.from_json(envelope.unique).digest(run.payload, run.constructor_args) == digest
+    return (
+        digest is not None
+        and payload_digest(Unique.from_json(envelope.unique), run.payload, run.constructor_args) == digest
+    )
 
 
 def _matches_envelope(run: Run, envelope: Envelope) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from actorjobs._admin.audit import Audit, describe_criteria, suppress_entries
+from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
 from actorjobs._admin.filters import MIN_RATE, Criteria, has_criteria, resolve_filter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
@@ -176,7 +176,7 @@ class _Tally:
 class Bulk:
     """An executor that applies a function to the matching runs, group by group."""
 
-    def __init__(self, services: Services, audit: Audit) -> None:
+    def __init__(self, services: Services, audit: AuditWriter) -> None:
         self._audit = audit
         self._store = services.store
         self._guard = services.guard

@@ -85,7 +85,7 @@ class Errors:
             if isinstance(run, Run) and await self._guard.may_read(run)
         ]
 
-    async def recent_counts(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
+    async def _recent_counts(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
         """Count each group's failing runs per half hour over the last 24 hours.
 
         Runs are counted by the time of their dispatch, not of their failure.

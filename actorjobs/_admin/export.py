@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from actorjobs._admin.audit import Audit, describe_criteria
+from actorjobs._admin.audit import AuditWriter, describe_criteria
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._store import Store
@@ -15,7 +15,7 @@ BATCH_SIZE = 200
 MAX_CONCURRENT_LOADS = 10
 
 
-async def export_runs(services: Services, audit: Audit, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
+async def export_runs(services: Services, audit: AuditWriter, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
     """Yield each matching run with its details, oldest first.
 
     Raises:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from actorjobs._admin.audit import OMITTED, Audit
+from actorjobs._admin.audit import OMITTED, AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Rule, check_setting, limit_key
-from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD
+from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, override_rule
 from actorjobs._jobs.partitions import DYNAMIC, limit_name
 from actorjobs._store.records import LimitUsage
 from actorjobs._support.clock import Duration, seconds
@@ -36,7 +36,7 @@ class Limits:
         ```
     """
 
-    def __init__(self, services: Services, audit: Audit) -> None:
+    def __init__(self, services: Services, audit: AuditWriter) -> None:
         self._audit = audit
         self._services = services
         self._store = services.store
@@ -99,7 +99,9 @@ class Limits:
                 seconds(per, "per", low=0.01, high=MAX_PERIOD),
             )
         rule = Rule(concurrency=concurrency, rate=rate_limit)
-        return await self._change("set", key, lambda current: current.overridden_by(rule), reason, suffix=f" to {rule}")
+        return await self._change(
+            "set", key, lambda current: override_rule(current, rule), reason, suffix=f" to {rule}"
+        )
 
     async def pause(self, key: str, *, reason: str | None = None) -> LimitUsage:
         """Stop starting runs with this key. Running runs continue.

@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._codec import TypeCodec, clip, decode
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, running_context
@@ -43,7 +43,7 @@ class MessageSender:
     def __init__(
         self,
         services: Services,
-        audit: Audit,
+        audit: AuditWriter,
         *,
         send: Callable[[Message], Awaitable[Delivery]],
         get_run: Callable[[str], Awaitable[Run]],

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.export import load_run_details
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.services import Services
@@ -79,7 +79,7 @@ class Privacy:
         ```
     """
 
-    def __init__(self, services: Services, audit: Audit, *, results: Results) -> None:
+    def __init__(self, services: Services, audit: AuditWriter, *, results: Results) -> None:
         self._results = results
         self._audit = audit
         self._store = services.store

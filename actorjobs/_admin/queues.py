@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._brokers.backlog import list_queues
 from actorjobs._engine.services import Services
@@ -27,7 +27,7 @@ class Queues:
         ```
     """
 
-    def __init__(self, services: Services, audit: Audit) -> None:
+    def __init__(self, services: Services, audit: AuditWriter) -> None:
         self._audit = audit
         self._services = services
         self._store = services.store

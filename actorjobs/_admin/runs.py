@@ -13,7 +13,7 @@ from typing import Any
 
 from typing_extensions import Unpack
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, build_plan, exclude_replayed
 from actorjobs._admin.diagnostics.explain import (
     Explanation,
@@ -96,7 +96,7 @@ MAX_FIND_SECONDS = 10.0
 EVENT_POLL_SECONDS = 0.1
 
 MAX_HOLD_SECONDS = 3600.0
-"""The time after which `hold_batch` expires, in case its process has died."""
+"""The time after which `_hold_batch` expires, in case its process has died."""
 
 MAX_CONCURRENT_EXPLANATIONS = 10
 """The maximum number of full explanations built concurrently for `wait` timeouts."""
@@ -125,7 +125,7 @@ class Runs:
     def __init__(
         self,
         services: Services,
-        audit: Audit,
+        audit: AuditWriter,
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
         send: Callable[[Message], Awaitable[Delivery]],
@@ -541,10 +541,10 @@ class Runs:
             PayloadInvalid: `payload` is not valid for the job.
             PolicyDenied: The policy denies the `replay` action.
         """
-        new_id = await self.replay_run(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
+        new_id = await self._replay_run(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
         return self.handle(new_id, (await self._store.runs.get(new_id)).job)
 
-    async def replay_run(
+    async def _replay_run(
         self,
         run_id: str,
         *,
@@ -554,31 +554,12 @@ class Runs:
         from_step: str | None = None,
         only_if: RunState | None = None,
     ) -> str:
-        """Replay a run like `replay`, optionally only if it is in a given state.
+        """Replay a run like `replay`, without building a handle.
 
-        Args:
-            run_id: The ID of the original run.
-            delay: How long to wait before the new run is due, in seconds or as a
-                `timedelta`.
-            reason: An explanation, stored in the audit log and in the new run's `meta`
-                as `replay_reason`.
-            payload: A payload to use instead of the original. The job must be
-                registered in this process.
-            from_step: The step to restart from. The new run reuses the results of all
-                earlier steps.
-            only_if: Replay the run only if it is in this state and has not been
-                replayed before.
+        With `only_if`, the run must be in that state and not have been replayed before.
 
         Returns:
             The ID of the new run.
-
-        Raises:
-            RunNotFound: The run does not exist.
-            RunStateConflict: The `only_if` condition is not met.
-            InvalidOption: An argument is invalid, or the run has no step `from_step`.
-            UnknownJob: `payload` is given, but the job is not registered.
-            PayloadInvalid: `payload` is not valid for the job.
-            PolicyDenied: The policy denies the `replay` action.
         """
         require_step("Replaying a run")
         original = await self._store.runs.envelope(run_id)
@@ -651,7 +632,7 @@ class Runs:
             # Another caller may be replaying or retrying the same runs concurrently.
             only_if = None if plan.where.replayed else run.state
             try:
-                await self.replay_run(run.id, delay=delay, reason=reason, only_if=only_if)
+                await self._replay_run(run.id, delay=delay, reason=reason, only_if=only_if)
             except StoreUnavailable:
                 raise
             except (RunNotFound, RunStateConflict, PolicyDenied):
@@ -668,7 +649,7 @@ class Runs:
                 )
             return results
 
-        async with self.hold_batch(plan.where.batch):
+        async with self._hold_batch(plan.where.batch):
             return await self._bulk.run("replay", plan, apply, reason=reason)
 
     async def retry_many(
@@ -716,11 +697,11 @@ class Runs:
                     self._events.run_changed("reopened", run, reason=reason, by=by)
             return [result if isinstance(result, Exception) else result is not None for result in results]
 
-        async with self.hold_batch(plan.where.batch):
+        async with self._hold_batch(plan.where.batch):
             return await self._bulk.run("retry", plan, apply, reason=reason, by=by)
 
     @asynccontextmanager
-    async def hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
+    async def _hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
         """Keep a batch from finishing or dispatching callbacks during the block.
 
         Retrying the runs of a batch can take many transactions, and the batch must not
@@ -1269,6 +1250,11 @@ class Runs:
         """Raise `PolicyDenied` unless the policy allows the action on the run."""
         if self._guard.is_enabled:
             await self._guard.run(action, await self._store.runs.get(run_id))
+
+
+async def dispatch_replay(runs: Runs, run_id: str, *, reason: str | None, payload: Any = None) -> str:
+    """Replay a run and return the new run's ID, without the query that a handle needs."""
+    return await runs._replay_run(run_id, reason=reason, payload=payload)  # pyright: ignore[reportPrivateUsage]
 
 
 def _check_search_seconds(search_seconds: float | None) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.dispatch import DispatchPipeline, prepare_envelope
 from actorjobs._engine.services import Services
@@ -38,7 +38,9 @@ class Schedules:
         ```
     """
 
-    def __init__(self, services: Services, audit: Audit, *, pipeline: DispatchPipeline, handle: MakeHandle) -> None:
+    def __init__(
+        self, services: Services, audit: AuditWriter, *, pipeline: DispatchPipeline, handle: MakeHandle
+    ) -> None:
         self._services = services
         self._audit = audit
         self._store = services.store
@@ -48,17 +50,8 @@ class Schedules:
         self._pipeline = pipeline
         self._handle = handle
 
-    async def declare(self, schedules: Sequence[Schedule]) -> Declaration:
-        """Store the schedules that the application declares in code.
-
-        Workers do this at startup, so applications rarely need to call it.
-
-        Args:
-            schedules: All schedules of the application.
-
-        Returns:
-            The declaration, which contains the schedules and their digest.
-        """
+    async def _declare(self, schedules: Sequence[Schedule]) -> Declaration:
+        """Store the schedules that the application declares in code, at worker startup."""
         declaration = build_declaration([self._prepare(schedule) for schedule in schedules])
         report_missed_ticks(self._services, await self._store.schedules.declare(declaration), declaration.templates)
         return declaration

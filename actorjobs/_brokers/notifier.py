@@ -142,6 +142,19 @@ RecordJob = Callable[[str, JobMessage], Awaitable[None]]
 """A function that commits the run for a job message that was published to a queue."""
 
 
+class BrokerHandle(Protocol):
+    """The broker of an open runtime, available as `runtime.broker`."""
+
+    @property
+    def connection(self) -> Any:
+        """The aio-pika connection, or `None` without RabbitMQ or while disconnected.
+
+        The application may open its own channels on it. Each reconnect creates a new
+        connection, so do not cache the value.
+        """
+        ...
+
+
 class Notifier:
     """The component that wakes workers when a queue has work.
 
@@ -193,11 +206,7 @@ class Notifier:
 
     @property
     def connection(self) -> Any:
-        """The aio-pika connection, or `None` without a broker or while disconnected.
-
-        The application may open its own channels on it. Each reconnect creates a new
-        connection, so do not cache the value.
-        """
+        """The aio-pika connection, or `None` without a broker or while disconnected."""
         return None
 
     @property

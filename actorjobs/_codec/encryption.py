@@ -103,7 +103,7 @@ class Keys:
     def __repr__(self) -> str:
         return f"<Keys {', '.join(self.ids)}>"
 
-    def encrypt(self, text: str, owner: str, readable: str = "{}") -> str:
+    def _encrypt(self, text: str, owner: str, readable: str = "{}") -> str:
         """Encrypt text with the first key.
 
         Args:
@@ -126,12 +126,12 @@ class Keys:
         suffix = "}" if readable == "{}" else f",{readable[1:]}"
         return f'{ENCRYPTED}{b2a_base64(stored, newline=False).decode()}"{suffix}'
 
-    def decrypt(self, stored: str, owner: str) -> str | None:
+    def _decrypt(self, stored: str, owner: str) -> str | None:
         """Decrypt a stored value.
 
         Args:
-            stored: The output of `encrypt()`.
-            owner: The associated data that was passed to `encrypt()`.
+            stored: The output of `_encrypt()`.
+            owner: The associated data that was passed to `_encrypt()`.
 
         Returns:
             The plaintext, `stored` unchanged if its key is missing, or `None` if the

@@ -28,7 +28,7 @@ from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import sole_error
+from actorjobs._model.retry import override_retry, sole_error
 from actorjobs._model.run import Attempt, CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs._store import Store
 from actorjobs.errors import (
@@ -155,7 +155,7 @@ class Executor:
             slot.needs_restart |= slot.actor.restart_on_cancel or isinstance(error, IgnoredCancellation)
         is_restart = isinstance(sole_error(error), RestartActor)
         if claim.retry is not None:
-            retry = retry.overridden_by(orjson.loads(claim.retry))
+            retry = override_retry(retry, orjson.loads(claim.retry))
         internals = ContextInternals(attempt.ctx)
         budget = RetryBudget(
             retry=retry,

@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import Retry, sole_error
+from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import (
@@ -66,7 +66,7 @@ class RetryBudget:
             return failed(error, outcome)
         override = self.backoff_override(failures, error)
         delay = self.retry.delay(failures, error, self.random) if override is None else override
-        is_exhausted = self.retry.exceeds_max_elapsed(self.elapsed, delay)
+        is_exhausted = exceeds_max_elapsed(self.retry, self.elapsed, delay)
         return AttemptResult(outcome=outcome, delay=delay, permanent=is_exhausted, error=truncate_error(error))
 
 
@@ -115,7 +115,7 @@ def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBu
         case RestartActor() if budget.may_restart_actor:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=truncate_error(error))
         case RetryLater():
-            is_exhausted = budget.retry.exceeds_max_elapsed(budget.elapsed, error.delay)
+            is_exhausted = exceeds_max_elapsed(budget.retry, budget.elapsed, error.delay)
             return AttemptResult(
                 outcome=Outcome.FAILED, delay=error.delay, permanent=is_exhausted, error=truncate_error(error)
             )

@@ -20,7 +20,7 @@ from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.logs import LogSink
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Suspension
-from actorjobs._model.retry import Retry
+from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import Outcome
 
 _CONTEXT_FIELDS = (
@@ -50,7 +50,7 @@ def encode_attempt_message(
     `jitter` is the random number for the retry delay. `trace` is the parent context for
     the child's spans, or `None` if tracing is off.
     """
-    retry = definition.retry if claim.retry is None else definition.retry.overridden_by(orjson.loads(claim.retry))
+    retry = definition.retry if claim.retry is None else override_retry(definition.retry, orjson.loads(claim.retry))
     keep_logs = ContextInternals(ctx).keep_logs
     return {
         "kind": "run",
@@ -113,7 +113,7 @@ def decode_retry(message: Message, definition: Definition) -> Retry:
         policy = Retry(on=on, never=tuple(map(import_object, paths["never"])))
     else:
         policy = definition.retry
-    return policy.overridden_by(message["retry"])
+    return override_retry(policy, message["retry"])
 
 
 def encode_result_message(result: AttemptResult) -> Message:

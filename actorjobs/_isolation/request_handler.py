@@ -1,5 +1,8 @@
 """Serve the requests that a handler in a child process sends to its worker."""
 
+# This module serves the private methods that a child's `Batch` and `RunHandle` call.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -85,7 +88,7 @@ class RequestHandler:
                 envelopes = [Envelope.model_validate(data) for data in request["envelopes"]]
                 batch = self._ctx.batch
                 if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
-                    accepted = await batch.accept_many(envelopes)
+                    accepted = await batch._accept_many(envelopes)
                 elif len(envelopes) == 1:
                     accepted = [await self._dispatcher.accept(envelopes[0])]
                 else:
@@ -96,7 +99,7 @@ class RequestHandler:
                     await self._dispatcher.batches.get(request["batch_id"]), mode="json"
                 )
             case "page":
-                page, cursor = await self._dispatcher.batches.page(
+                page, cursor = await self._dispatcher.batches._page(
                     request["batch_id"], RunState(request["state"]), limit=request["limit"], cursor=request["cursor"]
                 )
                 return {"runs": [encode_run(run) for run in page], "cursor": cursor}
@@ -111,7 +114,7 @@ class RequestHandler:
                 return encode_run(await self._dispatcher.runs.cancel(request["run_id"], **options))
             case "replay":
                 runs = self._dispatcher.runs
-                return await runs.replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
+                return await runs._replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
             case _:
                 raise KeyError(request["method"])
 

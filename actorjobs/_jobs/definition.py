@@ -15,7 +15,7 @@ from actorjobs._codec import TypeCodec, decode, encode
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.chunk import Chunk
-from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.defaults import JobDefaults, explicit_options
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import Limit, Ordered, field_names
 from actorjobs._jobs.options.spec import (
@@ -25,6 +25,7 @@ from actorjobs._jobs.options.spec import (
     Upcast,
     check_options,
 )
+from actorjobs._jobs.options.unique import check_unique_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs._model.run import RAW_VERSION
@@ -37,7 +38,7 @@ DEFAULT_RETRY: Final = Retry()
 class Definition(JobSignature):
     """A validated job, including its handler.
 
-    `@job` and `Job` create definitions and expose them as `job.definition`. Most
+    `@job` and `Job` create definitions and `get_definition` returns them. Most
     attributes hold the validated value of the option of the same name in `JobOptions`.
 
     Attributes:
@@ -205,7 +206,7 @@ class Definition(JobSignature):
         Returns:
             A definition that uses the defaults wherever the job sets no value.
         """
-        options = {name: value for name, value in defaults.explicit_options().items() if name in ("retry", "timeout")}
+        options = {name: value for name, value in explicit_options(defaults).items() if name in ("retry", "timeout")}
         missing = {name: value for name, value in options.items() if name not in self.declared}
         return replace(self, **missing) if missing else self
 
@@ -238,7 +239,7 @@ def _import_definition(script: str) -> Definition:
     module, _, path = script.partition(":")
     job = attrgetter(path)(import_module(module))
     convert = definition_adapters.get(job.__class__)
-    definition = convert(job) if convert else getattr(job, "definition", None)
+    definition = convert(job) if convert else getattr(job, "_definition", None)
     if not isinstance(definition, Definition):
         raise not_a_job_error(job)
     return definition
@@ -284,7 +285,7 @@ def define(
     if name in aliases or len(set(aliases)) < len(aliases):
         raise InvalidOption("aliases must differ from the job's name and from each other.")
     if declared.get("unique") is not None and payload.fields is not None:
-        declared["unique"].check_fields([*payload.fields, *(constructor.fields if constructor else ())])
+        check_unique_fields(declared["unique"], [*payload.fields, *(constructor.fields if constructor else ())])
     if payload.fields is not None:
         limited = [field for limit in checked.get("limits", ()) for field in limit.fields]
         _check_fields("limits", limited, {*payload.fields, "tenant"})

@@ -27,7 +27,17 @@ import orjson
 from actorjobs._codec import encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.chunk import Chunk
-from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH, By, Limit, Ordered, Rule, field_names, limit_to_rule
+from actorjobs._jobs.options.limits import (
+    MAX_VALUE_LENGTH,
+    By,
+    Limit,
+    Ordered,
+    Rule,
+    field_names,
+    limit_to_rule,
+    override_rule,
+    rule_from_json,
+)
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.run import Envelope
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -245,7 +255,7 @@ class Partitions:
                         f"({Rule(**{field.name: old_value})}; {rule}). "
                         "Use the same values for both, or separate them with key=."
                     )
-            self.declared[name] = existing.overridden_by(rule)
+            self.declared[name] = override_rule(existing, rule)
             keys[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
         # Keys that many runs share come first. The store relies on this order when it scans partitions.
         return tuple(sorted(keys.values(), key=lambda key: (key.by is not None, key.name)))
@@ -271,7 +281,7 @@ class Partitions:
             name = limit_name(key)
             declared = self.declared.get(key) or self.declared.get(name)
             declared = declared or self._adopted.get(key) or self._adopted.get(name) or NO_RULE
-            rule = declared.overridden_by(settings.get(name)).overridden_by(settings.get(key))
+            rule = override_rule(override_rule(declared, settings.get(name)), settings.get(key))
             if key == f"{name}=" or rule == NO_RULE:  # Runs whose `by=` value is None are unlimited.
                 rule = NO_RULE
             rules[key] = rule
@@ -282,7 +292,7 @@ class Partitions:
         adopted = dict(self._adopted)
         for key, rule in limits.items():
             with suppress(InvalidOption):  # The rule is corrupt or comes from a newer library version.
-                adopted[key] = Rule.from_json(rule)
+                adopted[key] = rule_from_json(rule)
         if adopted != self._adopted:
             self._adopted = adopted
             self._state = _State(self.settings, {}, {})
@@ -390,7 +400,7 @@ class Partitions:
         name = (
             key if key in self.declared else limit_name(key)
         )  # A declared name can contain "=", as in `job=mail:send`.
-        rule = self.declared.get(name, NO_RULE).overridden_by(self.settings.get(name))
+        rule = override_rule(self.declared.get(name, NO_RULE), self.settings.get(name))
         return rule.rate is not None and rule.concurrency is None and rule.breaker is None and not rule.is_paused
 
     def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import field_names
 from actorjobs._jobs.options.queue import Queue
@@ -77,7 +77,7 @@ class Registry:
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
         if self.defaults is not None:
-            envelope = self.defaults.complete(envelope)
+            envelope = apply_defaults(self.defaults, envelope)
         return self.partitions.assign(envelope) if self.partitions.has_any or envelope.partition_key else envelope
 
     def check_plaintext_fields(self) -> None:

@@ -269,18 +269,6 @@ class Retry:
         cause = sole_error(error)
         return not isinstance(cause, self.never) and (self.on is None or isinstance(cause, self.on))
 
-    def exceeds_max_elapsed(self, elapsed: float, delay: float) -> bool:
-        """Check whether the next retry would be due after `max_elapsed`.
-
-        Args:
-            elapsed: Seconds since the dispatch, or since a durable step's first try.
-            delay: Seconds until the next retry.
-
-        Returns:
-            `True` if the run should give up. Always `False` without `max_elapsed`.
-        """
-        return self.max_elapsed is not None and elapsed + delay > self.max_elapsed
-
     def to_json(self) -> dict[str, Any]:
         """Serialize the policy for storage with a run.
 
@@ -326,20 +314,15 @@ class Retry:
                 f"Expected a stored retry policy as written by Retry.to_json(), with keys {', '.join(_STORED_FIELDS)}."
             ) from None
 
-    def overridden_by(self, data: object) -> Retry:
-        """Apply a per-run `retry=` override to this job-level policy.
 
-        Args:
-            data: The override that was stored with the run, as produced by `to_json`.
+def exceeds_max_elapsed(policy: Retry, elapsed: float, delay: float) -> bool:
+    """Return `True` if a retry that is due after `delay` would exceed `max_elapsed`."""
+    return policy.max_elapsed is not None and elapsed + delay > policy.max_elapsed
 
-        Returns:
-            A new policy that takes `on` and `never` from this policy and all other
-            fields from `data`.
 
-        Raises:
-            InvalidOption: `data` is not a valid serialized policy.
-        """
-        return replace(Retry.from_json(data), on=self.on, never=self.never)
+def override_retry(policy: Retry, data: object) -> Retry:
+    """Apply a run's stored `retry=` to its job's policy, which keeps `on` and `never`."""
+    return replace(Retry.from_json(data), on=policy.on, never=policy.never)
 
 
 _STORED_FIELDS = [field.name for field in fields(Retry) if field.name not in ("on", "never")]

@@ -28,6 +28,7 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.middleware import Middleware
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.retry import override_retry
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
@@ -100,7 +101,7 @@ async def perform_inline(
     bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
     ctx = _build_context(definition, envelope, app, stream)
     if isinstance(ctx, DurableContext):
-        retry = definition.retry if envelope.retry is None else definition.retry.overridden_by(envelope.retry)
+        retry = definition.retry if envelope.retry is None else override_retry(definition.retry, envelope.retry)
         options = JournalOptions(
             definition,
             retry,

@@ -6,17 +6,15 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
+from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
 from actorjobs._store.records import ScheduleInfo, WorkerInfo
 from actorjobs.errors import InvalidOption
-
-if TYPE_CHECKING:
-    from actorjobs._runtime.runtime import Runtime
 
 T = TypeVar("T")
 
@@ -46,7 +44,7 @@ class RedactorRegistry:
 
     async def refresh(self) -> RedactorRegistry:
         """Load the workers' metadata from the store and return this registry."""
-        self.update(await self._runtime.store.workers.list())
+        self.update(await get_store(self._runtime).workers.list())
         return self
 
     def update(self, workers: Sequence[WorkerInfo]) -> None:
@@ -145,7 +143,7 @@ class RedactorRegistry:
         A message that was sent as plain JSON has no secret fields of its own.
         """
         fields = defaultdict[str, set[str]](set)
-        definition = self._runtime.find(job)
+        definition = get_definitions(self._runtime).get(job)
         for name, codec in definition.messages.items() if definition is not None else ():
             fields[name].update(codec.secret_names, no_repr_fields(codec.annotation))
         for step in steps:
@@ -154,13 +152,13 @@ class RedactorRegistry:
         return fields
 
     def _secret_fields(self, job: str) -> frozenset[str] | None:
-        definition = self._runtime.find(job)
+        definition = get_definitions(self._runtime).get(job)
         names = self._worker_fields.get(job)
         return names if definition is None else definition.hidden_fields | (names or frozenset())
 
     @property
     def _jobs(self) -> set[str]:
-        definitions = map(self._runtime.definition, self._runtime.job_names)
+        definitions = get_definitions(self._runtime).values()
         return {
             *self._worker_fields,
             *(name for definition in definitions for name in (definition.name, *definition.aliases)),

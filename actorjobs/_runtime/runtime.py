@@ -28,7 +28,7 @@ from actorjobs._admin.privacy import Privacy
 from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
-from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import check_envelope
 from actorjobs._isolation.child_guard import forbid_runtime_in_child
@@ -74,6 +74,7 @@ from actorjobs._runtime.session import RuntimeSession, SessionOptions
 from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
+from actorjobs._store.store import StoreHandle
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
@@ -607,7 +608,7 @@ class Runtime(DispatchMixin, Dispatcher):
                     await batch.dispatch(import_row, row)
             ```
         """
-        return self._session.batches.fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)
+        return self._session.batches._fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)  # pyright: ignore[reportPrivateUsage]
 
     def envelope(self, job: str, payload: Any, **options: Unpack[EnvelopeOptions]) -> Envelope:
         """Build an envelope from a job name and a JSON payload, without dispatching it.
@@ -729,13 +730,13 @@ class Runtime(DispatchMixin, Dispatcher):
         return self._session.audit
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreHandle:
         """The store. `runtime.store.engine` is a SQLAlchemy engine for its database."""
         return self._session.store
 
     @property
-    def broker(self) -> Notifier:
-        """The notifier that wakes workers.
+    def broker(self) -> BrokerHandle:
+        """The broker that notifies workers.
 
         `runtime.broker.connection` is the RabbitMQ connection, or `None` if there is no
         connection.
@@ -746,31 +747,6 @@ class Runtime(DispatchMixin, Dispatcher):
     def job_names(self) -> tuple[str, ...]:
         """The names and aliases of all registered jobs, sorted."""
         return self._registry.names
-
-    def definition(self, job: str) -> Definition:
-        """Return the definition of a registered job.
-
-        Args:
-            job: A job name or alias.
-
-        Returns:
-            The job's definition.
-
-        Raises:
-            UnknownJob: The job is not registered.
-        """
-        return self._registry.jobs[job]
-
-    def find(self, job: str) -> Definition | None:
-        """Look up the definition of a job that may not be registered.
-
-        Args:
-            job: A job name or alias.
-
-        Returns:
-            The job's definition, or `None` if the job is not registered.
-        """
-        return self._registry.jobs.get(job)
 
     @property
     def declared_queues(self) -> dict[str, Queue]:
@@ -852,9 +828,9 @@ class Runtime(DispatchMixin, Dispatcher):
             StoreUnavailable: The database is unavailable.
         """
         await self._guard.runs()
-        rotator = self.store.rotator(decrypt=decrypt, dry_run=dry_run)
+        rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
-            await self.audit.record_start(
+            await self._session.audit_writer.record_start(
                 "decrypt" if decrypt else "rotate keys", "the stored values of this namespace"
             )
         return await rotator.rotate()
@@ -877,7 +853,7 @@ class Runtime(DispatchMixin, Dispatcher):
         repaired: list[Finding] = []
         if repair:
             repaired = await repair_store(session.services, count_lost_attempts=session.settings.count_lost_attempts)
-            await session.audit.record_done("repair", "the runs of dead workers")
+            await session.audit_writer.record_done("repair", "the runs of dead workers")
         return [
             *repaired,
             *await diagnose(session.store, self.startup_errors),
@@ -980,3 +956,18 @@ class Runtime(DispatchMixin, Dispatcher):
         return await perform_inline(
             self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=self._hooks.middleware
         )
+
+
+def get_session(runtime: Runtime) -> RuntimeSession:
+    """Return the internal components of an open runtime."""
+    return runtime._session  # pyright: ignore[reportPrivateUsage]
+
+
+def get_store(runtime: Runtime) -> Store:
+    """Return the store of an open runtime, including its repositories."""
+    return get_session(runtime).store
+
+
+def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
+    """Return the definitions by job name and alias. A missing key raises `UnknownJob`."""
+    return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from anyio import CancelScope
 
-from actorjobs._admin.audit import Audit
+from actorjobs._admin.audit import Audit, AuditWriter
 from actorjobs._admin.batches import Batches
 from actorjobs._admin.error_groups import Errors
 from actorjobs._admin.limits import Limits
@@ -252,7 +252,8 @@ class RuntimeSession:
 
     def _create_admin_api(self, results: Results) -> None:
         services = self.services
-        self.audit = audit = Audit(services)
+        self.audit_writer = audit = AuditWriter(services)
+        self.audit = Audit(services, audit)
         self.queues = Queues(services, audit)
         self.runs = Runs(
             services,
@@ -334,7 +335,7 @@ class RuntimeSession:
         schedules = [
             schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in startup_errors
         ]
-        declaration = await self.schedules.declare(schedules)
+        declaration = await self.schedules._declare(schedules)  # pyright: ignore[reportPrivateUsage]
         self.store.limits.partitions = self._registry.partitions
         options = WorkerOptions(
             queues=queues,
@@ -365,7 +366,7 @@ class RuntimeSession:
         await self.worker.start()
         if isinstance(services.clock, VirtualClock):
             services.events.subscribe(_VirtualClockSubscriber(services.clock, self.idle))
-            self._closing.callback(services.clock.add_settle_hook(self.idle.wait))
+            self._closing.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
         actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.records import WorkerInfo
-
-if TYPE_CHECKING:
-    from actorjobs._runtime.runtime import Runtime
 
 
 class JobLabels:
@@ -25,10 +22,10 @@ class JobLabels:
 
     def title(self, job: str) -> str | None:
         """Return the job's title, such as "order confirmation", or `None`."""
-        definition = self._runtime.find(job)
+        definition = get_definitions(self._runtime).get(job)
         return self._titles.get(job) if definition is None else definition.title
 
     def display_fields(self, job: str) -> Sequence[str]:
         """Return the payload paths that identify a run, such as `customer.email`."""
-        definition = self._runtime.find(job)
+        definition = get_definitions(self._runtime).get(job)
         return self._display_fields.get(job, ()) if definition is None else definition.display_fields

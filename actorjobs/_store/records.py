@@ -32,7 +32,7 @@ class WorkerMetadata:
         secret_fields: The payload and result fields to redact, by job.
         titles: The display title for runs, by job.
         display_fields: The payload fields that identify a run in lists, by job.
-        limits: The declared limits by key, in the format of `Rule.to_json`.
+        limits: The declared limits by key, in the format of `rule_to_json`.
         partitions: The partition layout of each limited job and queue. See
             `Partitions.layouts`.
     """

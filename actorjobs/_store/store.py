@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from actorjobs._store.admin.audit import AuditStore
 from actorjobs._store.admin.bulk_operations import OperationStore
@@ -53,6 +53,20 @@ from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
+
+
+class StoreHandle(Protocol):
+    """The database of an open runtime, available as `runtime.store`."""
+
+    @property
+    def engine(self) -> AsyncEngine:
+        """A SQLAlchemy `AsyncEngine` for the application's own queries."""
+        ...
+
+    @property
+    def url(self) -> str:
+        """The store's URL, with the password redacted."""
+        ...
 
 
 class Store:

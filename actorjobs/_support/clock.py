@@ -228,10 +228,10 @@ class VirtualClock:
         heapq.heappush(self._timers, (self._elapsed + max(0.0, seconds), next(self._order), timer))
         return timer
 
-    def add_settle_hook(self, settle: Settle) -> Callable[[], None]:
+    def _add_settle_hook(self, settle: Settle) -> Callable[[], None]:
         """Register a hook that the clock awaits before and after it moves.
 
-        An open runtime registers its own hook, so tests rarely need this method.
+        Every open runtime registers a hook.
 
         Args:
             settle: An async function that returns once all due work has finished. It

@@ -12,6 +12,7 @@ from actorjobs._engine.fetcher import ClaimDue, PoisonCandidates
 from actorjobs._engine.pool import ActorFactory, Pool
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Queue
+from actorjobs._jobs.options.limits import rule_to_json
 from actorjobs._model.cron import zone_data_version
 from actorjobs._model.run import RunState
 from actorjobs._store.records import WorkerMetadata
@@ -134,7 +135,7 @@ def build_worker_metadata(
         secret_fields={name: sorted(job.hidden_fields) for name, job in registry.jobs.items() if job.hidden_fields},
         titles={name: job.title for name, job in registry.jobs.items() if job.title},
         display_fields={name: job.display_fields for name, job in registry.jobs.items() if job.display_fields},
-        limits={key: rule.to_json() for key, rule in registry.partitions.declared.items()},
+        limits={key: rule_to_json(rule) for key, rule in registry.partitions.declared.items()},
         partitions=registry.partitions.layouts(),
     )
 

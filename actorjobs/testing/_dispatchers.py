@@ -263,7 +263,7 @@ class BaseDispatcher(DispatchMixin):
             await self.cancel(child.id, reason=reason, children=True)
         return run
 
-    async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         """Dispatch a copy of a run under a new ID, without its idempotency key.
 
         Args:

@@ -10,10 +10,11 @@ from typing import Any, Final, TypeAlias
 
 from actorjobs._admin.audit import describe_criteria
 from actorjobs._admin.filters import parse_time, resolve_filter
-from actorjobs._admin.runs import MAX_PAGE_SIZE
+from actorjobs._admin.runs import MAX_PAGE_SIZE, dispatch_replay
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runs
+from actorjobs._runtime.runtime import get_session, get_store
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 from actorjobs.web._auth.permissions import Permission, User, require
 from actorjobs.web._request import RequestContext
@@ -77,7 +78,7 @@ def _bind_action(runs: Runs, action: str, *, by: str, reason: str | None, run_at
     functions: dict[str, RunAction] = {
         "cancel": lambda run_id: runs.cancel(run_id, reason=reason, by=by),
         "retry": lambda run_id: runs.retry(run_id, reason=reason, by=by),
-        "replay": lambda run_id: runs.replay_run(run_id, reason=reason),
+        "replay": lambda run_id: dispatch_replay(runs, run_id, reason=reason),
         "delete": runs.delete,
     }
     if action == "reschedule":
@@ -92,9 +93,11 @@ async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[]
     # An invalid payload is audited too, because the error can depend on the run's
     # secrets.
     try:
-        return await ctx.runtime.runs.replay_run(run.id, payload=read_payload(), reason=reason)
+        return await dispatch_replay(ctx.runtime.runs, run.id, payload=read_payload(), reason=reason)
     except PayloadInvalid as error:
-        await ctx.runtime.audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)
+        await get_session(ctx.runtime).audit_writer.record_start(
+            "replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant
+        )
         redactor = await ctx.redactor.for_run(run)
         raise type(error)(redactor.text(str(error))) from None
 
@@ -129,10 +132,10 @@ async def apply_action(
 
 async def _check_descendants(ctx: RequestContext, run: Run) -> None:
     """Raise `PolicyDenied` if an unfinished descendant is outside the user's scope."""
-    scope = ctx.user.scope
+    scope = ctx.scope
     if scope.is_unrestricted:
         return
-    runs = ctx.runtime.store.runs
+    runs = get_store(ctx.runtime).runs
     ids = await runs.list_unfinished_descendants(run.id)
     for start in range(0, len(ids), MAX_PAGE_SIZE):
         group = await runs.get_each(ids[start : start + MAX_PAGE_SIZE])
@@ -170,7 +173,7 @@ async def start_operation(
     Returns:
         The ID of the operation.
     """
-    if not ctx.user.scope.is_unrestricted:
+    if not ctx.scope.is_unrestricted:
         for run_id in ids:
             await ctx.data.run(run_id)  # This raises RunNotFound for a run outside the user's scope.
     if criteria is None:
@@ -188,12 +191,12 @@ async def start_operation(
         eligible_ids = ids
         if action == "replay":
             # Skip runs that were already replayed, so that their work is not done twice.
-            selected = await ctx.runtime.store.runs.get_each(ids)
+            selected = await get_store(ctx.runtime).runs.get_each(ids)
             eligible_ids = [run.id for run in selected if isinstance(run, Run) and run.replayed_as is None]
         result = await _apply_to_each(eligible_ids, apply, on_progress)
         return replace(result, skipped=len(ids) - len(eligible_ids))
 
-    return await ctx.state.operations.start(action, target, ctx.user.scope, work)
+    return await ctx.state.operations.start(action, target, ctx.scope, work)
 
 
 def _bind_bulk_action(

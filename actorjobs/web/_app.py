@@ -397,7 +397,7 @@ class Dashboard:
     async def _stream_changes(self, ctx: RequestContext) -> Response:
         # Without this header, nginx buffers the events until the stream ends.
         headers = {"x-accel-buffering": "no"}
-        events = ctx.state.change_feed.stream(restricted=not ctx.user.scope.is_unrestricted)
+        events = ctx.state.change_feed.stream(restricted=not ctx.scope.is_unrestricted)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final, TypeAlias
 
 from actorjobs._runtime import BulkResult, Runtime
+from actorjobs._runtime.runtime import get_store
 from actorjobs._support.text import plural
 from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import ActorJobsError
@@ -31,14 +32,14 @@ class Operations:
 
     async def start(self, action: str, target: str, scope: Scope, work: Work) -> int:
         """Start an operation and return its ID in `store.operations`."""
-        operation_id = await self._runtime.store.operations.begin(action, target, scope=repr(scope))
+        operation_id = await get_store(self._runtime).operations.begin(action, target, scope=repr(scope))
         task = start_task(self._run(operation_id, work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return operation_id
 
     async def _run(self, operation_id: int, work: Work) -> None:
-        operations = self._runtime.store.operations
+        operations = get_store(self._runtime).operations
         processed = 0
         total = 0
         stopped_by = None

@@ -13,6 +13,7 @@ from actorjobs._admin.runs import UNIQUE_SUFFIX_LENGTH
 from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._model.run import BatchInfo, Run
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import get_session, get_store
 from actorjobs._runtime.titles import JobLabels
 from actorjobs._store.records import (
     AttemptStats,
@@ -54,7 +55,7 @@ class Queries:
         """Return the store's time, or the host's time if the store is unavailable."""
 
         async def measure_offset() -> timedelta:
-            return await self._runtime.store.now() - datetime.now(UTC)
+            return await get_store(self._runtime).now() - datetime.now(UTC)
 
         offset = timedelta()
         with suppress(ActorJobsError):
@@ -64,7 +65,7 @@ class Queries:
     async def backlog(self) -> Backlog:
         """Return the backlog of each queue."""
         runtime = self._runtime
-        load = partial(fetch_backlog, runtime.store, runtime.broker, runtime.declared_queues)
+        load = partial(fetch_backlog, get_store(runtime), get_session(runtime).broker, runtime.declared_queues)
         return await self._cache.fresh("backlog", load)
 
     async def queues(self) -> Sequence[QueueInfo]:
@@ -88,7 +89,7 @@ class Queries:
         """Return the last day's attempt counts by hour, queue and job."""
 
         async def load() -> Sequence[AttemptStats]:
-            store = self._runtime.store
+            store = get_store(self._runtime)
             return await store.statistics.since(await store.now() - timedelta(days=1), HOUR)
 
         return await self._cache.recent("day", load)
@@ -97,7 +98,7 @@ class Queries:
         """Return all workers. The result may be up to 15 seconds old."""
 
         async def load() -> Sequence[WorkerInfo]:
-            return await load_workers(self._runtime.store, await self._runtime.store.now())
+            return await load_workers(get_store(self._runtime), await get_store(self._runtime).now())
 
         return await self._cache.recent("workers", load)
 
@@ -125,7 +126,7 @@ class Queries:
     async def operation(self, operation_id: int) -> Operation:
         """Fetch a bulk operation. Scoped users see only operations with their exact scope."""
         scope = self._scope
-        operation = await self._runtime.store.operations.get(operation_id)
+        operation = await get_store(self._runtime).operations.get(operation_id)
         if operation is None or not (scope.is_unrestricted or operation.scope == repr(scope)):
             raise RunNotFound(f"Operation {operation_id} does not exist.")
         return operation

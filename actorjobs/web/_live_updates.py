@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import get_store
 from actorjobs.errors import ActorJobsError
 
 POLL_INTERVAL: Final = 1.0
@@ -61,7 +62,7 @@ class ChangeFeed:
         async with self._lock:
             if time.monotonic() - self._polled_at >= POLL_INTERVAL:
                 with suppress(ActorJobsError):  # The pages report store errors themselves.
-                    token = await self._runtime.store.runs.change_token()
+                    token = await get_store(self._runtime).runs.change_token()
                     if token != self._latest_token:
                         self._on_change()
                     self._latest_token = token

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from starlette.requests import Request
 
-from actorjobs.web._auth.permissions import User
+from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import Queries
 from actorjobs.web._http import read_form
 from actorjobs.web._render.redaction import UserRedactor
@@ -26,8 +26,9 @@ class RequestContext:
         self.runtime = state.runtime
         self.request = request
         self.user = user
+        self.scope = get_scope(user)
         self.has_session = has_session
-        self.data = Queries(state.runtime, state.cache, user.scope)
+        self.data = Queries(state.runtime, state.cache, self.scope)
         self.redactor = UserRedactor(state, self.data, user)
         self.search = RunSearch(state, self.data, self.redactor, user)
         self.render = Renderer(state, request, self.data, user, has_session=has_session)

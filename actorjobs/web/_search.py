@@ -14,7 +14,7 @@ from actorjobs._store.search.error_groups import MAX_GROUPS
 from actorjobs._store.search.terms import Term, check_length, parse_search_terms, parse_terms
 from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
-from actorjobs.web._auth.permissions import User, require
+from actorjobs.web._auth.permissions import User, get_scope, require
 from actorjobs.web._data import Queries
 from actorjobs.web._render.redaction import UserRedactor, find_paths
 from actorjobs.web._state import AppState
@@ -71,7 +71,7 @@ class RunSearch:
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
         await self._check_searchable(criteria.get("payload", ()))
-        return self._user.scope.restrict(**criteria)
+        return get_scope(self._user).restrict(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
         """Count the newest matching runs by state, queue, job and tenant."""
@@ -101,7 +101,7 @@ class RunSearch:
             )
         if "payload" in criteria:
             criteria["jobs"] = self._redactors.visible_jobs  # The search results are limited to the same jobs.
-            criteria = self._user.scope.restrict(**criteria)
+            criteria = get_scope(self._user).restrict(**criteria)
         # The scope does not count as a criterion: an empty search selects every run in it.
         if not everything and not has_criteria(resolve_filter(None, parse_search(text))):
             raise InvalidOption(

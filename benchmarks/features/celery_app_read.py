@@ -21,10 +21,10 @@ from celery.schedules import crontab, maybe_schedule
 from actorjobs._jobs import Definition
 from actorjobs._jobs.declare.discovery import find_definitions
 from actorjobs._model.cron import Cron
-from actorjobs.integrations.celery import job_name
 from actorjobs.integrations.celery._fields import Extras
 from actorjobs.integrations.celery._migration.notes import source_location
 from actorjobs.integrations.celery._migration.tasks import get_task_function
+from actorjobs.integrations.celery._names import job_name
 
 TICKS = 100
 

@@ -38,10 +38,12 @@ async def dispatch(runtime: aj.Runtime, count: int, keys: int, kind: str) -> Non
     accounts = [f"{number / keys:.6f} {kind}" for number in range(keys)]
     async with runtime.client():
         # Copying prepared envelopes into the store shortens the setup.
-        prepared = cycle([runtime.store.limits.partitions.assign(apply.envelope(account)) for account in accounts])
+        prepared = cycle(
+            [runtime._session.store.limits.partitions.assign(apply.envelope(account)) for account in accounts]
+        )
         for start in range(0, count, CHUNK):
             copies = [next(prepared).model_copy(update={"id": new_id()}) for _ in range(min(CHUNK, count - start))]
-            await runtime.store.dispatches.insert_all(copies)
+            await runtime._session.store.dispatches.insert_all(copies)
 
 
 async def drain(runtime: aj.Runtime, count: int, keys: int = FREE_KEYS, kind: str = "free") -> float:
@@ -53,7 +55,7 @@ async def drain(runtime: aj.Runtime, count: int, keys: int = FREE_KEYS, kind: st
         for _ in range(count - 1):
             await performed.acquire()
         rate = count / (time.monotonic() - started)
-        while await runtime.store.depth.count_startable("bench"):
+        while await runtime._session.store.depth.count_startable("bench"):
             await asyncio.sleep(1)
     return rate
 

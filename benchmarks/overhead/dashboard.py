@@ -105,7 +105,7 @@ async def measure_drain(store: str, runs: int, pages: int) -> float:
 async def _first_and_last_runs(client: aj.Runtime) -> AsyncGenerator[aj.Run]:
     """Yield the newest and oldest runs, which include the first start and last end."""
     newest = await client.runs.list(limit=1000)
-    oldest = await client.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, oldest_first=True)
+    oldest = await client._session.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, oldest_first=True)
     for page in (newest, oldest):
         for run in page:
             yield run

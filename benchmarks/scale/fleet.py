@@ -216,7 +216,7 @@ async def old(trial: Trial, runs: int = 300_000) -> str:
     async with aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
         for _ in range(20):
             started_at = time.perf_counter()
-            await client.store.attempts.claim_due([request], "bench")
+            await client._session.store.attempts.claim_due([request], "bench")
             durations.append(1000 * (time.perf_counter() - started_at))
             await asyncio.sleep(1.1)
     async with aj.Runtime(store=trial.url, jobs=[lone]):

@@ -105,7 +105,7 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
             f"  {'search, all pages':<34} {(time.perf_counter() - started_at) * 1e3:>9,.1f} ms  {count} runs",
             flush=True,
         )
-        oldest = (await runtime.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
+        oldest = (await runtime._session.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
         await timed("find the oldest run by ID suffix", lambda: runtime.runs.find(oldest[-12:]))
         await timed("counts", runtime.runs.counts)
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
@@ -156,7 +156,7 @@ PAGES = (
 
 async def replace_half(trial: Trial, runs: int) -> None:
     async with aj.Runtime(store=trial.plan.store, namespace=trial.plan.name).client() as runtime:
-        before, after = await replace_old_runs(runtime.store, trial.plan.name, runs)
+        before, after = await replace_old_runs(runtime._session.store, trial.plan.name, runs)
     print_line(f"  {'table size after replacing half':<34} {after / 1e9:>9,.1f} GB  {after / before:.0%}")
 
 

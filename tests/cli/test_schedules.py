@@ -52,7 +52,7 @@ TENANT_SCHEDULES = """
 async def store_schedules():
     envelope = welcome.envelope(Mail(email="ada"), tenant="acme")
     async with runtime.client():
-        await runtime.schedules.declare([aj.Schedule("declared", job=envelope, cron="@daily")])
+        await runtime.schedules._declare([aj.Schedule("declared", job=envelope, cron="@daily")])
         await runtime.schedules.put(aj.Schedule("dynamic", job=envelope, cron="@daily"))
 
 asyncio.run(store_schedules())

@@ -101,16 +101,16 @@ async def test_invalid_value_is_rejected_at_every_stage(make_runtime: MakeRuntim
     with pytest.raises(aj.PayloadInvalid, match=message):
         echo.envelope(rows)
     with pytest.raises(aj.ResultInvalid, match=message):
-        echo.definition.encode_result(rows)
+        echo._definition.encode_result(rows)
     async with make_runtime(echo, dispatch_middleware=[set_note(note)]).client():
         with pytest.raises(aj.PayloadInvalid, match=message):
             await echo.dispatch(make_rows())
 
 
 def test_depth_limit_of_a_result_is_exact() -> None:
-    assert echo.definition.encode_result(nested(MAX_DEPTH))
+    assert echo._definition.encode_result(nested(MAX_DEPTH))
     with pytest.raises(aj.ResultInvalid, match="nested more than"):
-        echo.definition.encode_result(nested(MAX_DEPTH + 1))
+        echo._definition.encode_result(nested(MAX_DEPTH + 1))
 
 
 def test_untyped_value_that_would_change_is_rejected() -> None:

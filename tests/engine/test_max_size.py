@@ -69,13 +69,13 @@ def test_error_names_the_option() -> None:
     with pytest.raises(aj.PayloadInvalid, match="at most 500,000 bytes"):
         Measure.envelope(Document(text=2 * LARGE))
     with pytest.raises(aj.ResultInvalid, match="max_size= cannot exceed 4 MiB"):
-        echo.definition.encode_result("x" * MAX_SIZE)
+        echo._definition.encode_result("x" * MAX_SIZE)
 
 
 @pytest.mark.parametrize("value", [MAX_SIZE + 1, 4, "1MB", True])
 def test_invalid_max_size_is_rejected(value: Any) -> None:
     with pytest.raises(aj.InvalidOption, match="Expected max_size to be an integer from 1,024 to 4,194,304"):
-        aj.job("large:invalid", max_size=value)(echo.definition.handler)
+        aj.job("large:invalid", max_size=value)(echo._definition.handler)
 
 
 async def test_direct_call_uses_the_limit_of_its_job() -> None:
@@ -115,7 +115,7 @@ async def test_chain_link_fails_until_its_limit_fits_its_input(make_runtime: Mak
         chain = await aj.chain(echo.step(LARGE), default.step()).dispatch()
         with pytest.raises(aj.RunFailed, match="Raise the max_size= of large:default"):
             await chain.result(100)
-    async with make_runtime(aj.job("large:default", max_size=MAX_SIZE)(default.definition.handler)) as runtime:
+    async with make_runtime(aj.job("large:default", max_size=MAX_SIZE)(default._definition.handler)) as runtime:
         await runtime.runs.retry(chain.id)
         assert (await runtime.runs.wait(chain.id, 100)).result == len(LARGE)
 

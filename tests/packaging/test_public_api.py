@@ -28,11 +28,11 @@ PUBLIC_API = {
         current_context current_tenant inject job listener tenant
     """,
     "actorjobs.admin": """
-        Audit AuditEntry Batches BulkOptions BulkResult Change Criteria DataLocation ErrorGroup Errors Explanation
-        Finding IncompatibleRuns Kind Level LimitUsage Limits Notifier OnProgress PendingReport PersonalData Privacy
-        QueueInfo Queues Rotation Rule RunCounts RunPage Runs ScheduleInfo Schedules States Store
+        Audit AuditEntry Batches BrokerHandle BulkOptions BulkResult Change Criteria DataLocation ErrorGroup Errors
+        Explanation Finding IncompatibleRuns Kind Level LimitUsage Limits OnProgress PendingReport PersonalData
+        Privacy QueueInfo Queues Rotation Rule RunCounts RunPage Runs ScheduleInfo Schedules States StoreHandle
     """,
-    "actorjobs.config": "DEFAULT_STORE EMBEDDED Settings load_settings",
+    "actorjobs.config": "Settings",
     "actorjobs.errors": """
         ActorJobsError AmbiguousRuntime AttemptCanceled AttemptTimedOut BrokerUnavailable Cancel UnexpectedCancellation
         ContextMissing ContinueAsNew DuplicateJob DuplicateRun EncryptionKeyMissing Fail FlowControl IdempotencyConflict
@@ -46,8 +46,7 @@ PUBLIC_API = {
     "actorjobs.integrations.aiohttp": "Resolve cleanup_ctx tenant_middleware trace_middleware",
     "actorjobs.integrations.alembic": "include_name",
     "actorjobs.integrations.celery": """
-        Celery CeleryBridge CeleryObserver Migration ModelFields ExtraArgs ExtraKwargs CanaryBridge
-        call_errback call_task find_application forward job_name migrate requeue_rejected
+        CeleryBridge CeleryObserver ExtraArgs ExtraKwargs ModelFields call_errback call_task forward requeue_rejected
     """,
     "actorjobs.integrations.django": "job_options",
     "actorjobs.integrations.django.backend": "TaskBackend",
@@ -68,12 +67,12 @@ PUBLIC_API = {
     "actorjobs.testing.harness": "JobHarness",
     "actorjobs.types": """
         Action After AppFactory ArgsDispatchable ArgsJob Backoff BranchGroup By Callbacks ChainLink ChunkDecorator
-        Definition DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId
+        DispatchMiddleware Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId
         Injector Isolation JobClass JobDecorator JobLogger Limit MessageState Middleware Misfire Observer OnConflict
         OnLeaseLoss Overlap PayloadJob Received Relation RunKey StepKind StepOptions StepState Supply Timer Transaction
         Upcast Via WaitSource While
     """,
-    "actorjobs.web": "Authorize Dashboard Permission Role Scope Tokens User",
+    "actorjobs.web": "Authorize Dashboard Permission Role Tokens User",
     "actorjobs.web.django": "signed_in staff",
 }
 

@@ -21,7 +21,7 @@ async def loop_turns(count: int) -> None:
 def clock() -> VirtualClock:
     """Return a clock that lets pending callbacks run before it advances."""
     clock = VirtualClock()
-    clock.add_settle_hook(lambda _is_after_test: loop_turns(30))
+    clock._add_settle_hook(lambda _is_after_test: loop_turns(30))
     return clock
 
 

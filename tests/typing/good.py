@@ -218,8 +218,8 @@ async def calling() -> None:
     assert_type(fake_context(app=Services()), FakeContext[Services])
     assert_type(current_context(), JobContext[Any])
     assert_type(BuildReport(locale="de", pages=[1]).locale, str)
-    assert_type(send_welcome.definition, Definition)
-    assert_type(BuildReport.definition, Definition)
+    assert_type(send_welcome._definition, Definition)
+    assert_type(BuildReport._definition, Definition)
     assert_type(export.name, str)
 
 
@@ -300,5 +300,5 @@ async def within_a_handler(ctx: JobContext[Services]) -> None:
 def takes_any(payload_job: Dispatchable[Welcome, Receipt], args_job: ArgsDispatchable[[int, str], str]) -> None: ...
 
 
-takes_any(send_welcome, ArgsDispatchable[[int, str], str](export.definition))
-takes_any(BuildReport.build(), ArgsDispatchable[[int, str], str](export.definition))
+takes_any(send_welcome, ArgsDispatchable[[int, str], str](export._definition))
+takes_any(BuildReport.build(), ArgsDispatchable[[int, str], str](export._definition))

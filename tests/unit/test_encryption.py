@@ -25,18 +25,18 @@ def test_the_first_key_encrypts_and_all_decrypt(text: str) -> None:
     old = aj.Keys(OLD)
     both = aj.Keys(NEW, OLD)
     new = aj.Keys(NEW)
-    assert both.decrypt(old.encrypt(text, RUN), RUN) == new.decrypt(both.encrypt(text, RUN), RUN) == text
-    stored = both.encrypt(text, RUN)
-    assert (old.decrypt(stored, RUN), parse_key_id(stored)) == (stored, new.ids[0])
-    assert stored != both.encrypt(text, RUN)
+    assert both._decrypt(old._encrypt(text, RUN), RUN) == new._decrypt(both._encrypt(text, RUN), RUN) == text
+    stored = both._encrypt(text, RUN)
+    assert (old._decrypt(stored, RUN), parse_key_id(stored)) == (stored, new.ids[0])
+    assert stored != both._encrypt(text, RUN)
 
 
 def test_first_release_format_stays_readable() -> None:
-    assert aj.Keys(OLD).decrypt(STORED, RUN) == '{"email":"ada@example.com"}'
+    assert aj.Keys(OLD)._decrypt(STORED, RUN) == '{"email":"ada@example.com"}'
 
 
 def test_stored_value_is_json_with_its_plaintext_fields() -> None:
-    assert orjson.loads(aj.Keys(OLD).encrypt("1", RUN, '{"id":7}')).keys() == {"$encrypted", "id"}
+    assert orjson.loads(aj.Keys(OLD)._encrypt("1", RUN, '{"id":7}')).keys() == {"$encrypted", "id"}
 
 
 def test_payload_cannot_be_mistaken_for_an_encrypted_value() -> None:
@@ -45,10 +45,10 @@ def test_payload_cannot_be_mistaken_for_an_encrypted_value() -> None:
 
 def test_tampered_value_is_not_decrypted() -> None:
     keys = aj.Keys(OLD)
-    assert keys.decrypt(STORED, "another run") is None
+    assert keys._decrypt(STORED, "another run") is None
     other = "B" if STORED[70] == "A" else "A"
     for changed in (STORED[:70] + other + STORED[71:], STORED[:60], STORED[:56] + '"}', ENCRYPTED + '"}'):
-        assert keys.decrypt(changed, RUN) is None
+        assert keys._decrypt(changed, RUN) is None
 
 
 @pytest.mark.parametrize(

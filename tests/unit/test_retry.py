@@ -17,6 +17,8 @@ from actorjobs._model.retry import (
     Exponential,
     Fixed,
     Retry,
+    exceeds_max_elapsed,
+    override_retry,
     sole_error,
 )
 from actorjobs._support.clock import MAX_DURATION, seconds
@@ -156,9 +158,9 @@ def test_the_sole_error_is_found_at_any_depth() -> None:
 
 def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
     retry = Retry(max_elapsed=100)
-    assert not retry.exceeds_max_elapsed(elapsed=60, delay=40)
-    assert retry.exceeds_max_elapsed(elapsed=60, delay=40.1)
-    assert not Retry().exceeds_max_elapsed(elapsed=1e9, delay=1e9)
+    assert not exceeds_max_elapsed(retry, elapsed=60, delay=40)
+    assert exceeds_max_elapsed(retry, elapsed=60, delay=40.1)
+    assert not exceeds_max_elapsed(Retry(), elapsed=1e9, delay=1e9)
 
 
 # --- storage ---------------------------------------------------------------------------------------------------------
@@ -191,7 +193,7 @@ def test_exception_classes_cannot_be_stored(retry: Retry) -> None:
 
 def test_a_stored_policy_keeps_the_jobs_own_exception_classes() -> None:
     job = Retry(5, Fixed(1), on=OSError, never=(ConnectionError,), max_elapsed=10)
-    run = job.overridden_by(Retry(2, Fixed(9)).to_json())
+    run = override_retry(job, Retry(2, Fixed(9)).to_json())
     assert run == Retry(2, Fixed(9), on=OSError, never=(ConnectionError,))
 
 

@@ -20,7 +20,7 @@ from typing import IO, Annotated, Final, TextIO
 
 import typer
 
-from actorjobs._cli.celery.commands import load_celery_app, load_integration
+from actorjobs._cli.celery.commands import load_celery_app
 from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, serve
 from actorjobs._cli.output import print_error, print_line
 from actorjobs._cli.worker.process import exit_status
@@ -112,14 +112,13 @@ def run_canary(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force:
         candidates = [name for name in names if task in name] or names
         raise InvalidOption(f"Specify a registered task with --task. Choose from: {', '.join(candidates)}.")
     configure_logs(logging.WARNING, "text")
+    from actorjobs.integrations.celery._canary import CanaryBridge
     from actorjobs.integrations.celery._canary_state import create_canary_directory, find_interrupted_tasks
 
     for line in asyncio.run(find_interrupted_tasks()):
         print_error(line)
     with create_canary_directory() as directory:
-        bridge = load_integration().CanaryBridge(
-            application, app_path=app_path, task=task, directory=directory, force=force
-        )
+        bridge = CanaryBridge(application, app_path=app_path, task=task, directory=directory, force=force)
         for line in bridge.notes:
             print_error(line)
         counts = asyncio.run(_serve_canary(bridge.runtime, bridge, port))

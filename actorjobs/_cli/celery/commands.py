@@ -7,8 +7,8 @@ import logging
 import os
 import signal
 from contextlib import AbstractAsyncContextManager
+from importlib import import_module
 from pathlib import Path
-from types import ModuleType
 from typing import Annotated, Any
 
 import typer
@@ -49,7 +49,9 @@ def bridge(
     names = [name for text in queues or [] for name in text.split(",") if name]
     if not names:
         raise InvalidOption("No queues specified. Pass the queues that Celery producers publish to, such as -Q celery.")
-    integration = load_integration()
+    require_celery()
+    from actorjobs.integrations import celery as integration
+
     configure_logs(logging.INFO, "text")
     runtime = load_app(app_name)
     app = None if celery_app is None else load_celery_app(celery_app)[0]
@@ -77,8 +79,10 @@ def migrate(
     Anything that must be migrated manually is listed.
     """
     app, name = load_celery_app(celery_app)
+    from actorjobs.integrations.celery._migration import migrate as migrate_tasks
+
     module = {} if to is None else {"module": _get_module_name(to)}
-    migration = load_integration().migrate(app, name, with_types=types, **module)
+    migration = migrate_tasks(app, name, with_types=types, **module)
     if to is None:
         typer.echo(migration.source, nl=False)
         return
@@ -102,24 +106,24 @@ def _get_module_name(file: Path) -> str:
 
 def load_celery_app(name: str) -> tuple[Any, str]:
     """Load a Celery app as `celery -A` does, and return it with its import path."""
-    integration = load_integration()
+    require_celery()
+    from actorjobs.integrations.celery._app_loader import find_application
+
     add_cwd_to_path()
     try:
-        result: tuple[Any, str] = integration.find_application(name)
+        return find_application(name)
     except InvalidOption:
         raise
     except Exception as error:
         raise import_failed(name.partition(":")[0], error) from error
-    return result
 
 
-def load_integration() -> ModuleType:
+def require_celery() -> None:
     """Import the Celery integration, raising `InvalidOption` if Celery is missing."""
     try:
-        from actorjobs.integrations import celery
+        import_module("actorjobs.integrations.celery")
     except ModuleNotFoundError as error:
         raise InvalidOption(f"This command requires {error.name}. Install actorjobs[celery].") from None
-    return celery
 
 
 async def _serve(runtime: Runtime, bridge: AbstractAsyncContextManager[object], service_name: str) -> None:

@@ -13,6 +13,7 @@ from actorjobs._cli.output import print_error, print_json, print_line, print_tab
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
 from actorjobs._jobs.durable.lint import IGNORE_COMMENT, lint
 from actorjobs._runtime import PendingReport, Runtime
+from actorjobs._runtime.runtime import get_definitions
 from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
 
@@ -35,7 +36,7 @@ def check(
     runtime = load_app(app_name)
     report, outdated = asyncio.run(_check(runtime, against_pending=against_pending))
     startup_errors = runtime.startup_errors
-    violations = lint({job.name: job for job in map(runtime.definition, runtime.job_names)}.values())
+    violations = lint(set(get_definitions(runtime).values()))
     if outdated is not None:
         print_error(f"Warning: {outdated}. {ADVICE}")
     for job, names in report.unchecked.items():

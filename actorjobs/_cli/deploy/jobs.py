@@ -10,6 +10,7 @@ from actorjobs._cli.app_loader import load_app
 from actorjobs._cli.connection import AppOption, JsonOption
 from actorjobs._cli.output import print_list
 from actorjobs._jobs.definition import Definition
+from actorjobs._runtime.runtime import get_definitions
 
 app = typer.Typer(help="List the jobs of the application.", no_args_is_help=True)
 
@@ -18,7 +19,7 @@ app = typer.Typer(help="List the jobs of the application.", no_args_is_help=True
 def list_jobs(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """List the application's jobs with their queues and options. Requires no store."""
     runtime = load_app(app_name)
-    jobs = [_describe(job) for name in runtime.job_names if (job := runtime.definition(name)).name == name]
+    jobs = [_describe(job) for name in runtime.job_names if (job := get_definitions(runtime)[name]).name == name]
     print_list(jobs, ("job", "queue", "version", "max attempts", "timeout", "handler"), _format_row, as_json)
 
 

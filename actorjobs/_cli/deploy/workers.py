@@ -10,6 +10,7 @@ from actorjobs._admin.diagnostics.explain import load_workers
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_list
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import get_store
 from actorjobs._store.records import WorkerInfo, WorkerMetadata
 
 app = typer.Typer(help="List the workers.", no_args_is_help=True)
@@ -20,7 +21,7 @@ def list_workers(app_name: AppOption = None, as_json: JsonOption = False) -> Non
     """List the active and recently dead workers with their queues and errors."""
 
     async def load(runtime: Runtime) -> list[WorkerInfo]:
-        return await load_workers(runtime.store, await runtime.store.now())
+        return await load_workers(get_store(runtime), await get_store(runtime).now())
 
     workers = sorted(with_client(app_name, load), key=lambda worker: (worker.is_dead, worker.host, worker.id))
     columns = ("worker", "host", "pid", "queues", "started", "last heartbeat", "status")

@@ -33,6 +33,7 @@ from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 from actorjobs._runtime import Explanation, Runs, Runtime
 from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry, redact_runs
+from actorjobs._runtime.runtime import get_definitions, get_store
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
@@ -412,11 +413,11 @@ def send(
         address = RunKey(job=job, key=check_text(run, "The idempotency key", 255), tenant=tenant)
         aliases: Sequence[str] = ()
         if runtime.job_names:  # Without an application, the job's name cannot be checked.
-            definition = runtime.definition(job)
+            definition = get_definitions(runtime)[job]
             address = replace(address, job=definition.name, queue=definition.queue)
             aliases = tuple(definition.aliases)
         await runtime.runs.send(address, name, message, key=key)
-        return await runtime.store.inbox.find_by_key(address, aliases)
+        return await get_store(runtime).inbox.find_by_key(address, aliases)
 
     run_id = with_client(app_name, work)
     if run_id is None:

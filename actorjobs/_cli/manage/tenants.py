@@ -19,6 +19,7 @@ from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
 from actorjobs._runtime import Runs, Runtime
+from actorjobs._runtime.runtime import get_session, get_store
 from actorjobs._store.records import LimitUsage
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
@@ -98,7 +99,7 @@ def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> N
             print_json(record)
             count += 1
         after = ""
-        while early := await runtime.store.inbox.list_early(name, after):
+        while early := await get_store(runtime).inbox.list_early(name, after):
             for address, message in early:
                 print_json({"job": address.job, "run_key": address.key, "message": message})
             after = early[-1][1].id
@@ -125,12 +126,12 @@ def purge(
 
     async def delete_related(runtime: Runtime) -> str | None:
         schedules = [schedule.name for schedule in await runtime.schedules.list() if schedule.tenant == name]
-        batches = await runtime.store.batches.count(name)
+        batches = await get_store(runtime).batches.count(name)
         summary = f"{plural(len(schedules), 'schedule')} and {plural(batches, 'batch')}"
-        shared = await runtime.store.batches.count_shared(name)
+        shared = await get_store(runtime).batches.count_shared(name)
         if shared:
             summary += f", and {plural(shared, 'unsuccessful run')} from other batches"
-        messages = await runtime.store.inbox.count_early(name)
+        messages = await get_store(runtime).inbox.count_early(name)
         if messages:
             summary += f", and {plural(messages, 'undelivered message')}"
         has_related = bool(schedules or batches or shared or messages)
@@ -141,11 +142,15 @@ def purge(
                 typer.confirm(f"Delete {summary}?", err=True, abort=True)
             for schedule in schedules:
                 await runtime.schedules.delete(schedule, force=True)
-            await runtime.store.batches.delete_for_tenant(name)
-            await runtime.audit.record_done("delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name)
+            await get_store(runtime).batches.delete_for_tenant(name)
+            await get_session(runtime).audit_writer.record_done(
+                "delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name
+            )
             if messages:
-                deleted = plural(await runtime.store.inbox.delete_early(name), "message")
-                await runtime.audit.record_done("delete", f"{deleted} of tenant {name}", tenant=name)
+                deleted = plural(await get_store(runtime).inbox.delete_early(name), "message")
+                await get_session(runtime).audit_writer.record_done(
+                    "delete", f"{deleted} of tenant {name}", tenant=name
+                )
         return summary if has_related else None
 
     summary = with_client(app_name, delete_related)

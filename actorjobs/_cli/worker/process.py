@@ -21,6 +21,7 @@ from actorjobs._isolation.bootstrap import may_fork
 from actorjobs._isolation.forking import flush_files
 from actorjobs._isolation.parent.fork_server import prefork
 from actorjobs._runtime import PoolsFailing, Runtime
+from actorjobs._runtime.runtime import get_definitions, get_store
 from actorjobs._store import redact_store_url
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
@@ -81,7 +82,7 @@ def exit_status(code: int) -> int:
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     """Perform runs until a signal arrives, and return the exit status."""
     notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
-    needs_fork_server = any(may_fork(runtime.definition(name)) for name in runtime.job_names)
+    needs_fork_server = any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
     # Fork before telemetry and the runtime start threads and open connections.
     with prefork() if needs_fork_server else nullcontext():
         return _run_worker(runtime, options, notifier)
@@ -265,7 +266,7 @@ class _WorkerProcess:
         logger.info("Processed %s (%d failed)", plural(processed, "run"), failed)
 
     async def _log_backlog(self) -> None:
-        backlog = await self._runtime.store.queues.backlog()
+        backlog = await get_store(self._runtime).queues.backlog()
         health = self._runtime.health
         default_reason = "the worker was stopped" if self._stop.is_set() else "run `actorjobs doctor` to find out why"
         for queue in self._runtime.statistics():

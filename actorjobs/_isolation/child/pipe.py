@@ -317,7 +317,7 @@ class PipeReader:
         options = {"reason": reason, "children": children, "force": force}
         return request_handler.decode_run(await self._requests.request("cancel", run_id=run_id, **options))
 
-    async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))
 
     async def progress(self, run_id: str) -> Mapping[str, Any] | None:
@@ -340,14 +340,14 @@ class PipeBatches:
     async def get(self, batch_id: str) -> BatchInfo:
         return request_handler.decode_batch(await self._requests.request("batch", batch_id=batch_id))
 
-    async def page(
+    async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
         page_size = min(limit, MAX_RUNS_PER_MESSAGE)
         page = await self._requests.request("page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor)
         return [request_handler.decode_run(run) for run in page["runs"]], page["cursor"]
 
-    def fill(
+    def _fill(
         self,
         name: str,
         *,
@@ -362,5 +362,5 @@ class PipeBatches:
             "A child process cannot create batches. Create the batch in a job that does not use isolation=."
         )
 
-    def skip_to(self, batch: Batch) -> AcceptMany:
+    def _skip_to(self, batch: Batch) -> AcceptMany:
         raise InvalidOption("A child process cannot determine which runs an earlier attempt dispatched.")

@@ -71,7 +71,7 @@ _LOGGER = logging.getLogger("actorjobs.job")
 
 
 class _DefinitionAttribute:
-    """A descriptor for `Job.definition` that hides the attribute on abstract classes."""
+    """A descriptor for `Job._definition` that hides the attribute on abstract classes."""
 
     def __get__(self, instance: object, owner: type[Job[Any, Any, Any]]) -> Definition:
         try:
@@ -100,7 +100,6 @@ class Job(Generic[P, R, C]):
         name: The job name. The naming rules of `@job` apply.
         chunk: Settings for performing many runs per call. With a `Chunk`, implement
             `perform_chunk` instead of `perform`.
-        definition: The validated `Definition`. Abstract classes do not have it.
 
     Example:
         ```python
@@ -143,7 +142,7 @@ class Job(Generic[P, R, C]):
     on_lease_loss: ClassVar[OnLeaseLoss] = "cancel"
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
     chunk: ClassVar[Chunk | None] = None
-    definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())
+    _definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Validate the subclass and create its definition."""
@@ -479,7 +478,7 @@ class _Perform:
         method = MethodType(self.function, instance)
         if running_handler.get() is not None:
             return method
-        return partial(call_directly, getattr(instance, "definition", None), method)
+        return partial(call_directly, getattr(instance, "_definition", None), method)
 
 
 def _dispatchable(

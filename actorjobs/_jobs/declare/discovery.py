@@ -17,7 +17,7 @@ def get_definition(job: Any) -> Definition:
     if isinstance(job, Definition):
         return job
     if isinstance(job, FunctionJob):
-        return job.definition
+        return job._definition  # pyright: ignore[reportPrivateUsage]
     if _is_job_class(job):
         return get_class_definition(job)
     if type(job) in definition_adapters:

@@ -30,11 +30,11 @@ class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
         super().__init__(definition)
         functools.update_wrapper(self, function)
         self._function = function
-        self.definition = definition
+        self._definition = definition
 
     def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
         """Call the function directly, without creating a run."""
-        return cast("Returned", call_directly(self.definition, self._function, *args, **kwargs))
+        return cast("Returned", call_directly(self._definition, self._function, *args, **kwargs))
 
     def __reduce__(self) -> str:
         return self._function.__qualname__  # Pickle by name, like a plain function.

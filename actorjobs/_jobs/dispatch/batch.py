@@ -1,5 +1,8 @@
 """Batches, which group runs and trigger callbacks when the runs finish."""
 
+# `Batch` and the `BatchClient` implementations share members that applications must not use.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -51,13 +54,13 @@ class BatchClient(Protocol):
 
     async def get(self, batch_id: str) -> BatchInfo: ...
 
-    async def page(
+    async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
         """Return a page of the batch's runs and the cursor for the next page."""
         ...
 
-    def fill(
+    def _fill(
         self,
         name: str,
         *,
@@ -69,7 +72,7 @@ class BatchClient(Protocol):
         finally_: Callbacks,
     ) -> AbstractAsyncContextManager[Batch]: ...
 
-    def skip_to(self, batch: Batch) -> AcceptMany:
+    def _skip_to(self, batch: Batch) -> AcceptMany:
         """Return a dispatch function that skips runs added by an earlier attempt."""
         ...
 
@@ -110,7 +113,7 @@ class Batch:
         ```
     """
 
-    __slots__ = ("_dispatcher", "_tenants", "accept_remaining", "enter_next", "first_id", "id", "is_resumed")
+    __slots__ = ("_accept_remaining", "_dispatcher", "_enter_next", "_first_id", "_is_resumed", "_tenants", "id")
 
     def __init__(
         self,
@@ -130,12 +133,12 @@ class Batch:
                 runs to the batch.
         """
         self.id = id
-        self.first_id = id
+        self._first_id = id
         """The original ID, which is stable across attempts even if `id` changes."""
-        self.is_resumed = resumed
-        self.accept_remaining: AcceptMany | None = None
+        self._is_resumed = resumed
+        self._accept_remaining: AcceptMany | None = None
         """The dispatch function that skips runs added by an earlier attempt."""
-        self.enter_next: Callable[[], Awaitable[bool]] | None = None
+        self._enter_next: Callable[[], Awaitable[bool]] | None = None
         """A callback that switches `id` to the handler's next batch.
 
         The callback switches only if an earlier attempt sealed the current batch. It
@@ -177,19 +180,19 @@ class Batch:
             PayloadInvalid: The payload does not match the job's type.
             InvalidOption: An option is invalid. Batches do not support `tx`.
         """
-        dispatch_chain = getattr(job, "dispatch_in", None)
+        dispatch_chain = getattr(job, "_dispatch_in", None)
         if dispatch_chain is not None:
-            handle: RunHandle[Any] = await dispatch_chain(self._adopt, self._dispatcher, self.accept_many)
+            handle: RunHandle[Any] = await dispatch_chain(self._adopt, self._dispatcher, self._accept_many)
             return handle
         request = self._request(job, *args, **kwargs)
-        if not self.is_resumed:
+        if not self._is_resumed:
             return await request.send(self._dispatcher)
-        [accepted] = await self.accept_many([request.envelope])
+        [accepted] = await self._accept_many([request.envelope])
         return request.build_handle(accepted, self._dispatcher)
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Add a run from a `def` handler or another thread. See `dispatch`."""
-        if self.is_resumed and (handler := running_handler.get()) is not None:
+        if self._is_resumed and (handler := running_handler.get()) is not None:
             return handler.on_loop(lambda: self.dispatch(job, *args, **kwargs))
         return self._request(job, *args, **kwargs).send_sync()
 
@@ -218,29 +221,19 @@ class Batch:
             RunStateConflict: The batch has finished.
         """
         members = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
-        accepted = await self.accept_many(members)
+        accepted = await self._accept_many(members)
         return [
             build_request(envelope).build_handle(result, self._dispatcher)
             for envelope, result in zip(shared_views(members), accepted, strict=True)
         ]
 
-    async def accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Dispatch envelopes that are already assigned to this batch.
-
-        This is a low-level method that skips runs added by an earlier attempt.
-        Applications use `dispatch_many` instead.
-
-        Args:
-            envelopes: Envelopes whose `batch` field is set to this batch.
-
-        Returns:
-            One result per envelope, in order.
-        """
-        if not self.is_resumed:
+    async def _accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        """Dispatch the batch's envelopes, skipping runs that an earlier attempt added."""
+        if not self._is_resumed:
             return await self._dispatcher.accept_many(envelopes)
-        if self.accept_remaining is None:
-            self.accept_remaining = self._dispatcher.batches.skip_to(self)
-        return await self.accept_remaining(with_step_keys(envelopes))  # Skipped runs must use up their keys too.
+        if self._accept_remaining is None:
+            self._accept_remaining = self._dispatcher.batches._skip_to(self)
+        return await self._accept_remaining(with_step_keys(envelopes))  # Skipped runs must use up their keys too.
 
     def batch(
         self,
@@ -269,7 +262,7 @@ class Batch:
         """
         tenant = self._tenants.get(current_tenant())
         client = self._dispatcher.batches
-        return client.fill(name, key=key, outer=self, tenant=tenant, then=then, catch=catch, finally_=finally_)
+        return client._fill(name, key=key, outer=self, tenant=tenant, then=then, catch=catch, finally_=finally_)
 
     async def progress(self) -> BatchInfo:
         """Fetch the current progress of the batch.
@@ -302,7 +295,7 @@ class Batch:
             cursor = None
             is_first = True
             while is_first or cursor is not None:
-                page, cursor = await self._dispatcher.batches.page(self.id, run_state, limit=PAGE_SIZE, cursor=cursor)
+                page, cursor = await self._dispatcher.batches._page(self.id, run_state, limit=PAGE_SIZE, cursor=cursor)
                 is_first = False
                 for run in page:
                     check_result_stored(run)

@@ -1,5 +1,8 @@
 """Chains, in which each run receives the result of the previous run."""
 
+# A `ChainLink` is opaque to applications.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,16 +35,16 @@ class Chain(Generic[R_co]):
             )
         first = links[0]
         self._last = links[-1]
-        if first.input_fields is not None:  # The first link has no input, so its payload must be complete.
-            first.signature.payload.codec.decode(encode(first.request.envelope.payload))
-        self._envelopes = [first.request.envelope]
+        if first._input_fields is not None:  # The first link has no input, so its payload must be complete.
+            first._signature.payload.codec.decode(encode(first._request.envelope.payload))
+        self._envelopes = [first._request.envelope]
         ids = {self._envelopes[0].id}
         for previous, link in pairwise(links):
             _check_input(previous, link)
-            envelope = link.request.envelope
+            envelope = link._request.envelope
             if envelope.delay is not None or envelope.run_at is not None:
                 raise InvalidOption("A chain link starts when the previous link succeeds. Remove delay= and run_at=.")
-            after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=link.input_fields))
+            after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=link._input_fields))
             key = self._envelopes[0].idempotency_key
             if key is not None and envelope.idempotency_key is None and envelope.unique is None:
                 # Derive a key from the first link's key, so that the whole chain is idempotent.
@@ -49,7 +52,7 @@ class Chain(Generic[R_co]):
             run_id = new_id() if envelope.id in ids else envelope.id  # A repeated link becomes a separate run.
             ids.add(run_id)
             self._envelopes.append(envelope.model_copy(update={"id": run_id, "after": after}))
-        if any(link.request.tx is not None for link in links):
+        if any(link._request.tx is not None for link in links):
             raise InvalidOption("A chain link cannot have its own transaction. Use chain(...).dispatch(tx=session).")
 
     async def dispatch(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:
@@ -72,42 +75,33 @@ class Chain(Generic[R_co]):
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
         accepted = await dispatcher.accept_many(self._envelopes, tx=transaction)
-        return self._last.request.build_handle(accepted[-1], dispatcher)
+        return self._last._request.build_handle(accepted[-1], dispatcher)
 
-    async def dispatch_in(
+    async def _dispatch_in(
         self, adopt: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
     ) -> RunHandle[R_co]:
-        """Dispatch the chain to a batch. Applications use `Batch.dispatch` instead.
-
-        Args:
-            adopt: A function that assigns an envelope to the batch.
-            dispatcher: The runtime that the returned handle uses.
-            accept_many: The batch's dispatch function.
-
-        Returns:
-            The handle of the last run.
-        """
+        """Dispatch the chain for `Batch.dispatch`, which supplies the arguments."""
         accepted = await accept_many([adopt(envelope) for envelope in self._envelopes])
-        return self._last.request.build_handle(accepted[-1], dispatcher)
+        return self._last._request.build_handle(accepted[-1], dispatcher)
 
 
 def _check_input(previous: ChainLink[Any], link: ChainLink[Any]) -> None:
     """Reject a link that would decode part of the previous result as another class."""
-    for written, read in _input_types(previous.signature.result.annotation, link):
+    for written, read in _input_types(previous._signature.result.annotation, link):
         if misreading := find_misreading(written, read):
             raise InvalidOption(
-                f"{link.signature.name} cannot take the result of {previous.signature.name}: {misreading}. "
+                f"{link._signature.name} cannot take the result of {previous._signature.name}: {misreading}. "
                 "Declare its exact class, or give the members of the union a discriminator field."
             )
 
 
 def _input_types(result: Any, link: ChainLink[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield the source and target type of each value the link takes from the result."""
-    payload = link.signature.payload
-    if link.input_fields == ():
+    payload = link._signature.payload
+    if link._input_fields == ():
         yield result, payload.codec.annotation
-    elif isinstance(link.input_fields, tuple):
-        for position, marked_name in enumerate(link.input_fields):
+    elif isinstance(link._input_fields, tuple):
+        for position, marked_name in enumerate(link._input_fields):
             if name := marked_name.removeprefix("*"):
                 fallback = [result] if position == 0 else []
                 for written in field_types(result, name) or fallback:

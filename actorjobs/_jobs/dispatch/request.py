@@ -112,23 +112,9 @@ class RunHandle(Generic[R_co]):
         return self
 
     @property
-    def hidden_fields(self) -> frozenset[str]:
+    def _hidden_fields(self) -> frozenset[str]:
         """The names of the job's secret fields, or an empty set if the job is unknown."""
         return getattr(getattr(self._decode, "__self__", None), "hidden_fields", frozenset[str]())
-
-    def decode_result(self, result: Any) -> R_co:
-        """Convert a stored result to the job's result type.
-
-        Args:
-            result: The result as a JSON value, such as `Run.result`.
-
-        Returns:
-            The typed result.
-
-        Raises:
-            ResultInvalid: The value does not match the result type.
-        """
-        return self._decode(result)
 
     async def run(self) -> Run:
         """Fetch the current state of the run.
@@ -221,7 +207,7 @@ class RunHandle(Generic[R_co]):
         """
         require_step("Replaying a run")
         delay_seconds = None if delay is None else seconds(delay, "delay")
-        replay_id = await self._reader.replay_run(self.id, delay=delay_seconds, reason=reason)
+        replay_id = await self._reader._replay_run(self.id, delay=delay_seconds, reason=reason)  # pyright: ignore[reportPrivateUsage]
         return RunHandle(replay_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
 
     async def progress(self) -> Mapping[str, Any] | None:
@@ -345,18 +331,13 @@ class DispatchRequest(Generic[R]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChainLink(Generic[R_co]):
-    """One job in a chain, as returned by `job.step(...)`. Pass links to `chain`.
+    """One job in a chain, as returned by `job.step(...)`. Pass links to `chain`."""
 
-    Attributes:
-        request: The dispatch request, whose payload can be incomplete.
-        input_fields: The payload fields that come from the previous link's result, or
-            `None` if the payload is complete. See `After` for the format.
-        signature: The job's name and types.
-    """
-
-    request: DispatchRequest[Any]
-    input_fields: tuple[str, ...] | str | None
-    signature: JobSignature
+    _request: DispatchRequest[Any]
+    """The dispatch request, whose payload can be incomplete."""
+    _input_fields: tuple[str, ...] | str | None
+    """The fields that come from the previous link's result, in the format of `After`."""
+    _signature: JobSignature
 
 
 def build_request(job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
@@ -509,8 +490,8 @@ class BaseDispatchable(Generic[R]):
         fields = self._signature.payload
         dict_field = input_fields[0][1:] if input_fields and input_fields[0].startswith("*") else None
         if dict_field and isinstance(fields, ParametersPayload) and fields.is_dict(dict_field):
-            return ChainLink(request=request, input_fields=dict_field, signature=self._signature)
-        return ChainLink(request=request, input_fields=input_fields, signature=self._signature)
+            return ChainLink(_request=request, _input_fields=dict_field, _signature=self._signature)
+        return ChainLink(_request=request, _input_fields=input_fields, _signature=self._signature)
 
     def __repr__(self) -> str:
         return f"<job {self._signature.name!r}>"
@@ -664,7 +645,7 @@ class Dispatchable(BaseDispatchable[R], Generic[P, R]):
             return self._build_link(self._signature.payload.encode_partial(**fields))
         if fields:
             raise InvalidOption("step() accepts either a complete payload or individual fields, not both.")
-        return ChainLink(request=self._request(payload), input_fields=None, signature=self._signature)
+        return ChainLink(_request=self._request(payload), _input_fields=None, _signature=self._signature)
 
     def options(self, **options: Unpack[Options]) -> Dispatchable[P, R]:
         """Preset dispatch options, without changing the original job.

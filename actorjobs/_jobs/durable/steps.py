@@ -26,7 +26,7 @@ from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
 from actorjobs._model.journal import GENERATED_KEY, Entry, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
-from actorjobs._model.retry import Retry, sole_error
+from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
@@ -224,7 +224,7 @@ class StepTry:
         )
         delay = self._backoff(failures, error) if is_retryable else 0.0
         elapsed = (now - (self.entry.started_at or now)).total_seconds()
-        is_exhausted = failures >= self.retry.attempts or self.retry.exceeds_max_elapsed(elapsed, delay)
+        is_exhausted = failures >= self.retry.attempts or exceeds_max_elapsed(self.retry, elapsed, delay)
         is_final = is_exhausted or not is_retryable
         info = journal.redact(codec.truncate_error(error))
         entry = self.entry._replace(

@@ -143,7 +143,7 @@ def _hidden_fields(sources: Sequence[MessageSource | RunHandle[Any]]) -> str | N
     names: set[str] = set()
     for source in sources:
         if isinstance(source, RunHandle):
-            names |= source.hidden_fields
+            names |= source._hidden_fields  # pyright: ignore[reportPrivateUsage]
         else:
             names.update(orjson.loads(hidden_fields_of(source.kind) or "[]"))
     return encode_names(names)
@@ -209,7 +209,7 @@ def _decode_run(journal: Journal, run: RunHandle[Any], entry: Entry) -> Any:
             "Retry or replay this run from the step that dispatched it."
         )
     try:
-        return run.decode_result(codec.decode(entry.result))
+        return run._decode(codec.decode(entry.result))  # pyright: ignore[reportPrivateUsage]
     except ResultInvalid as error:
         journal.gate.refuse(
             f"The result of run {run_id} does not match its job's result type: {error} Make the type accept the value."

@@ -48,22 +48,17 @@ class JobDefaults:
     def __post_init__(self) -> None:
         set_fields(self, **check_options({field.name: getattr(self, field.name) for field in fields(self)}))
 
-    def explicit_options(self) -> dict[str, Any]:
-        """Return the options that are set, by name."""
-        values = {field.name: getattr(self, field.name) for field in fields(self)}
-        return {name: value for name, value in values.items() if value}
 
-    def complete(self, envelope: Envelope) -> Envelope:
-        """Apply these defaults to an envelope.
+def explicit_options(defaults: JobDefaults) -> dict[str, Any]:
+    """Return the options that are set, by name."""
+    values = {field.name: getattr(defaults, field.name) for field in fields(defaults)}
+    return {name: value for name, value in values.items() if value}
 
-        Args:
-            envelope: The run to be dispatched.
 
-        Returns:
-            An envelope with defaults for the options that its job and dispatch omit.
-        """
-        defaults = envelope_fields(self.explicit_options())
-        missing = {name: value for name, value in defaults.items() if name not in envelope.model_fields_set}
-        if self.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
-            missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=self.trace))
-        return envelope.model_copy(update=missing) if missing else envelope
+def apply_defaults(defaults: JobDefaults, envelope: Envelope) -> Envelope:
+    """Return the envelope with defaults for the options that its job and dispatch omit."""
+    values = envelope_fields(explicit_options(defaults))
+    missing = {name: value for name, value in values.items() if name not in envelope.model_fields_set}
+    if defaults.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
+        missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=defaults.trace))
+    return envelope.model_copy(update=missing) if missing else envelope

@@ -295,41 +295,6 @@ class Rule:
     rate: tuple[int, float] | None = None
     breaker: tuple[int, int, float] | None = None
 
-    def to_json(self) -> dict[str, Any]:
-        """Serialize the rule as a dictionary, omitting unset fields."""
-        return {name: value for name, value in asdict(self).items() if value is not None}
-
-    @classmethod
-    def from_json(cls, data: Any) -> Rule:
-        """Deserialize a stored rule.
-
-        Args:
-            data: The output of `to_json`.
-
-        Returns:
-            The rule.
-
-        Raises:
-            InvalidOption: `data` is not a valid serialized rule.
-        """
-        try:
-            paused, concurrency, rate, breaker = (data.get(field.name) for field in fields(cls))
-            if concurrency is not None:
-                concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
-            if rate is not None:
-                rate = limit_to_rule(Rate(rate[0], per=rate[1])).rate
-            if breaker is not None:
-                breaker = limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker
-            return cls(
-                is_paused=None if paused is None else bool(paused), concurrency=concurrency, rate=rate, breaker=breaker
-            )
-        except (AttributeError, LookupError, TypeError):
-            raise InvalidOption("Expected a limit in the format produced by Rule.to_json().") from None
-
-    def overridden_by(self, other: Rule | None) -> Rule:
-        """Return this rule, updated with the fields that are set in `other`."""
-        return self if other is None else replace(self, **other.to_json())
-
     def __str__(self) -> str:
         parts = ["paused"] if self.is_paused else []
         if self.concurrency is not None:
@@ -339,6 +304,35 @@ class Rule:
         if self.breaker is not None:
             parts.append("pause for {2:g} s if {0} of {1} attempts fail".format(*self.breaker))
         return ", ".join(parts) or "no limit"
+
+
+def rule_to_json(rule: Rule) -> dict[str, Any]:
+    """Serialize a rule as a dictionary, omitting unset fields."""
+    return {name: value for name, value in asdict(rule).items() if value is not None}
+
+
+def rule_from_json(data: Any) -> Rule:
+    """Deserialize the output of `rule_to_json`, or raise `InvalidOption`."""
+    try:
+        paused, concurrency, rate, breaker = (data.get(field.name) for field in fields(Rule))
+        if concurrency is not None:
+            concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
+        if rate is not None:
+            rate = limit_to_rule(Rate(rate[0], per=rate[1])).rate
+        if breaker is not None:
+            breaker = limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker
+        return Rule(
+            is_paused=None if paused is None else bool(paused), concurrency=concurrency, rate=rate, breaker=breaker
+        )
+    except (AttributeError, LookupError, TypeError):
+        raise InvalidOption(
+            "Expected a stored limit to be an object with is_paused, concurrency, rate, or breaker."
+        ) from None
+
+
+def override_rule(rule: Rule, other: Rule | None) -> Rule:
+    """Return `rule`, updated with the fields that are set in `other`."""
+    return rule if other is None else replace(rule, **rule_to_json(other))
 
 
 def limit_to_rule(limit: Limit) -> Rule:

@@ -143,57 +143,54 @@ class Unique:
             )
         return cls(arguments.pop("by", None), **arguments)
 
-    def check_fields(self, available: Iterable[str]) -> None:
-        """Check that every field in `by` exists.
 
-        Args:
-            available: The names of the payload fields and constructor arguments.
+def check_unique_fields(rule: Unique, available: Iterable[str]) -> None:
+    """Raise `InvalidOption` if `by` refers to a field that is not available."""
+    names = set(available)
+    for name in rule.by or ():
+        if name not in names:
+            listing = ", ".join(sorted(names)) or "none"
+            raise InvalidOption(f"unique refers to an unknown field {name!r}. Available fields: {listing}.")
 
-        Raises:
-            InvalidOption: `by` refers to an unknown field.
-        """
-        names = set(available)
-        for name in self.by or ():
-            if name not in names:
-                listing = ", ".join(sorted(names)) or "none"
-                raise InvalidOption(f"unique refers to an unknown field {name!r}. Available fields: {listing}.")
 
-    def digest(self, payload: Any, constructor_args: Mapping[str, Any]) -> str:
-        """Compute the digest that duplicate runs have in common.
+def payload_digest(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> str:
+    """Compute the digest that duplicate runs have in common.
 
-        Args:
-            payload: The payload as a JSON value.
-            constructor_args: The constructor arguments as JSON values.
+    Args:
+        rule: The uniqueness rule.
+        payload: The payload as a JSON value.
+        constructor_args: The constructor arguments as JSON values.
 
-        Returns:
-            40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
-            `w` (`while_="active"`). With `period`, the store appends the number of the
-            current window, based on the database's clock.
+    Returns:
+        40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
+        `w` (`while_="active"`). With `period`, the store appends the number of the
+        current window, based on the database's clock.
 
-        Raises:
-            InvalidOption: `by` refers to an unknown field.
-        """
-        compared = decode(encode(self._compared_values(payload, constructor_args)))
-        content = orjson.dumps(compared, option=orjson.OPT_SORT_KEYS)
-        if self.period is not None:
-            kind = "p"
-        elif self.while_ == "queued":
-            kind = "q"
-        else:
-            kind = "w"
-        return sha256(content).hexdigest()[:40] + kind
+    Raises:
+        InvalidOption: `by` refers to an unknown field.
+    """
+    compared = decode(encode(_compared_values(rule, payload, constructor_args)))
+    content = orjson.dumps(compared, option=orjson.OPT_SORT_KEYS)
+    if rule.period is not None:
+        kind = "p"
+    elif rule.while_ == "queued":
+        kind = "q"
+    else:
+        kind = "w"
+    return sha256(content).hexdigest()[:40] + kind
 
-    def _compared_values(self, payload: Any, constructor_args: Mapping[str, Any]) -> Any:
-        if self.by is None:
-            return [payload, constructor_args]
-        fields = dict(cast("Mapping[str, Any]", payload)) if isinstance(payload, Mapping) else {}
-        values = {**constructor_args, **fields}
-        for name in self.by:  # The arguments of a Django task are nested, as in "kwargs.order_id".
-            outer, _, inner = name.partition(".")
-            if inner and isinstance(values.get(outer), dict) and inner in values[outer]:
-                values.setdefault(name, values[outer][inner])
-        self.check_fields(values)
-        return {name: values[name] for name in self.by}
+
+def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> Any:
+    if rule.by is None:
+        return [payload, constructor_args]
+    fields = dict(cast("Mapping[str, Any]", payload)) if isinstance(payload, Mapping) else {}
+    values = {**constructor_args, **fields}
+    for name in rule.by:  # The arguments of a Django task are nested, as in "kwargs.order_id".
+        outer, _, inner = name.partition(".")
+        if inner and isinstance(values.get(outer), dict) and inner in values[outer]:
+            values.setdefault(name, values[outer][inner])
+    check_unique_fields(rule, values)
+    return {name: values[name] for name in rule.by}
 
 
 def check_unique(value: object, name: str) -> Unique | None:
@@ -220,7 +217,7 @@ def may_replace(envelope: Envelope) -> bool:
 
 
 def unique_digest(envelope: Envelope) -> str | None:
-    """Return the envelope's `Unique.digest`, or `None` if it has no unique key.
+    """Return the envelope's `payload_digest`, or `None` if it has no unique key.
 
     A run with dependencies has no unique key yet, because its payload may be
     incomplete.
@@ -237,4 +234,4 @@ def unique_digest(envelope: Envelope) -> str | None:
             "idempotency_key= cannot be combined with on_conflict='replace', "
             "because repeating an old dispatch would overwrite a newer one."
         )
-    return None if envelope.after else rule.digest(envelope.payload, envelope.constructor_args)
+    return None if envelope.after else payload_digest(rule, envelope.payload, envelope.constructor_args)

@@ -17,6 +17,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher, inherited_fields, tenant
 from actorjobs._jobs.envelope_validation import validate_envelope
+from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate
@@ -163,7 +164,7 @@ class JobRecorder:
         if published_at is None:
             return envelope
         if self._registry.defaults is not None:
-            envelope = self._registry.defaults.complete(envelope)
+            envelope = apply_defaults(self._registry.defaults, envelope)
         age = max((self._clock.now() - published_at).total_seconds(), 0.0)
         durations = {"delay": envelope.delay, "expires_in": envelope.expires_in}
         remaining = {name: max(seconds - age, 0.0) for name, seconds in durations.items() if seconds is not None}

@@ -122,7 +122,7 @@ class Rotator:
             if not is_encrypted(stored):
                 self._result.unknown_jobs[unknown[0]] += 1
                 return None
-            new = self._keys.encrypt(text, owner).removesuffix("}") + _plaintext_suffix(stored)
+            new = self._keys._encrypt(text, owner).removesuffix("}") + _plaintext_suffix(stored)  # pyright: ignore[reportPrivateUsage]
         elif job:
             new = self._cipher.encrypt(job, owner, text, column)
         else:

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, update
 
-from actorjobs._jobs.options.limits import MAX_PERIOD, Rule
+from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
@@ -69,7 +69,7 @@ class LimitStore(Repository):
             _close_breakers(connection, self._context.namespace, key)
         connection.execute(delete(limit_settings).where(*conditions))
         if rule != Rule():
-            text = orjson.dumps(rule.to_json()).decode()
+            text = orjson.dumps(rule_to_json(rule)).decode()
             values = {"namespace": self._context.namespace, "name": key, "rule": text, "reason": sanitize_text(reason)}
             connection.execute(insert(limit_settings).values(values))
 
@@ -139,7 +139,7 @@ def row_to_setting(row: Row) -> LimitSetting:
     """
     row, corruption = sanitize_row(limit_settings, row)
     try:
-        rule = Rule.from_json(read_json_column(row, "rule", dict, corruption))
+        rule = rule_from_json(read_json_column(row, "rule", dict, corruption))
     except InvalidOption as error:
         rule = Rule()
         corruption = corruption or [str(error)]
@@ -205,7 +205,7 @@ def _merge_limits(connection: Connection, context: StoreContext, settings: Seque
         metadata = parse_worker_metadata(row.metadata)
         for key, rule in metadata.limits.items() if metadata is not None else ():
             with suppress(InvalidOption):  # The rule is corrupt or comes from a newer version.
-                merged.declared[key] = Rule.from_json(rule)
+                merged.declared[key] = rule_from_json(rule)
     merged.settings = {setting.key: setting.rule for setting in settings}
     return merged
 

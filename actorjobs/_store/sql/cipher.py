@@ -68,7 +68,7 @@ class Cipher:
             paths = ("name",)
         elif definition and column == "payload":
             paths = definition.plaintext_fields
-        return self.keys.encrypt(text, owner, _extract_fields(text, paths) if paths else "{}")
+        return self.keys._encrypt(text, owner, _extract_fields(text, paths) if paths else "{}")  # pyright: ignore[reportPrivateUsage]
 
     def encrypt_row(self, job: str, owner: str, row: R) -> R:
         """Return a copy of the row with its sensitive columns encrypted."""
@@ -84,7 +84,7 @@ class Cipher:
     def decrypt(self, owner: str, text: T) -> T | str:
         """Decrypt a stored value, or return it unchanged if its key is missing."""
         if self.keys is not None and text is not None and is_encrypted(text):
-            return self.keys.decrypt(text, owner) or CORRUPT
+            return self.keys._decrypt(text, owner) or CORRUPT  # pyright: ignore[reportPrivateUsage]
         return text
 
     def decrypt_row(self, row: Mapping[Any, Any], owners: Mapping[str, str] | None = None) -> Mapping[Any, Any]:

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, select, update
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.options.unique import Unique, payload_digest
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
 from actorjobs._store.context import finished_digest, record_event, sanitize_text
@@ -168,7 +168,9 @@ def reacquire_unique_key(connection: Connection, row: Row, **values: Any) -> Dup
     """
     check_decrypted(row["payload"], row["constructor_args"])
     config = decode(row["uniqueness_config"])
-    base_digest = Unique.from_json(config).digest(decode(row["payload"]), from_json(row["constructor_args"]) or {})
+    base_digest = payload_digest(
+        Unique.from_json(config), decode(row["payload"]), from_json(row["constructor_args"]) or {}
+    )
     digest = digest_at(base_digest, config, row["inserted_at"])
     if base_digest.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
         return DuplicateRun(

@@ -16,6 +16,7 @@ from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import get_definitions
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
 from actorjobs.integrations.celery._fields import merge_extras
@@ -105,7 +106,7 @@ class MessageRuns:
         is named `request`. An invalid errback must not keep the task from running.
         """
         try:
-            definition = self._runtime.find(job_name(signature["task"]))
+            definition = get_definitions(self._runtime).get(job_name(signature["task"]))
             names = definition.payload.fields if definition is not None else None
             first = call.request if names and names[0] == "request" else call.id
             errback_call = read_signature(signature, call, first=first)
@@ -124,7 +125,7 @@ class MessageRuns:
 
     def _definition(self, call: Call) -> Definition:
         name = job_name(call.task)
-        definition = self._runtime.find(name)
+        definition = get_definitions(self._runtime).get(name)
         if definition is None and call.task.startswith("celery."):
             raise UnknownJob(
                 f"{call.task} is a built-in task that only Celery's workers can run. Call the underlying task "
@@ -203,7 +204,7 @@ def _build_dependent_envelope(
                 f"{definition.name} takes a model, so it cannot follow a task and also take positional arguments."
             )
         step = Dispatchable[Any, Any](definition).options(**options).step(**kwargs)
-        input_fields: Any = step.input_fields if kwargs else ()
+        input_fields: Any = step._input_fields if kwargs else ()  # pyright: ignore[reportPrivateUsage]
     else:
         names = definition.payload.fields
         if len(args) >= len(names):
@@ -218,7 +219,7 @@ def _build_dependent_envelope(
             .step(**{**named, **_encode_untyped(definition, named)})
         )
         input_fields = names[0]
-    return step.request.envelope.model_copy(update={"after": (After(id=previous.id, input_fields=input_fields),)})
+    return step._request.envelope.model_copy(update={"after": (After(id=previous.id, input_fields=input_fields),)})  # pyright: ignore[reportPrivateUsage]
 
 
 def _encode_untyped(definition: Definition, arguments: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -20,6 +20,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from actorjobs._jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._model.retry import Retry, sole_error
@@ -65,7 +66,7 @@ def discover_task_jobs(modules: Sequence[ModuleType]) -> list[Definition]:
     tasks = {task.module_path: task for task in candidates if task.func.__module__ in module_names}
     _definitions.update({name: task_to_job(task) for name, task in tasks.items() if _is_job_name(name)})
     definition_adapters[Task] = _get_definition  # This lets child processes resolve a task to its job.
-    return [job(ANY_TASK, retry=ONCE)(perform).definition, *_definitions.values()]
+    return [get_definition(job(ANY_TASK, retry=ONCE)(perform)), *_definitions.values()]
 
 
 def _get_definition(task: Task[..., Any]) -> Definition:
@@ -92,9 +93,9 @@ def task_to_job(task: Task[..., Any]) -> Definition:
     unique = options.pop("unique", None)
     limits = check_limits(options.pop("limits", None) or (), "limits")
     options["plaintext_fields"] = [f"kwargs.{name}" for name in task_options.get("plaintext_fields", ())]
-    definition = job(task.module_path, **options)(
-        perform_async if iscoroutinefunction(task.func) else perform
-    ).definition
+    definition = get_definition(
+        job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform)
+    )
     return replace(
         definition,
         script=f"{task.func.__module__}:{task.func.__qualname__}",

@@ -16,10 +16,11 @@ from starlette.responses import Response
 
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
-from actorjobs._admin.runs import MAX_PAGE_SIZE
+from actorjobs._admin.runs import MAX_PAGE_SIZE, dispatch_replay
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._runtime.runtime import get_definitions, get_store
 from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts, ScheduleInfo
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
@@ -171,7 +172,7 @@ async def _parse_body(ctx: RequestContext, model: type[Any]) -> Any:
     limit = MAX_BODY_BYTES
     if "payload" in model.model_fields:
         # A client that escapes non-ASCII characters sends up to three times the stored size.
-        limit = max([limit, *(4 * ctx.runtime.definition(job).max_size for job in ctx.runtime.job_names)])
+        limit = max([limit, *(4 * get_definitions(ctx.runtime)[job].max_size for job in ctx.runtime.job_names)])
     raw = await read_body(ctx.request, limit)
     try:
         return model.model_validate_json(raw or b"{}")
@@ -215,7 +216,7 @@ async def get_run(ctx: RequestContext) -> Any:
     run_id = ctx.request.path_params["id"]
     run = await ctx.data.run(run_id)
     # Check this after reading the run, because another dispatch may replace the run in between.
-    if may_dispatch and await ctx.runtime.store.runs.dispatched_by(run.id) == ctx.user.name:
+    if may_dispatch and await get_store(ctx.runtime).runs.dispatched_by(run.id) == ctx.user.name:
         return await ctx.redactor.redact_own(run)
     if "view" not in ctx.user.permissions:
         raise RunNotFound(describe_missing_run(run_id))
@@ -251,7 +252,7 @@ async def explain_run(ctx: RequestContext) -> Any:
     """
     run = await ctx.data.run(ctx.request.path_params["id"])
     redactor = await ctx.redactor.for_run(run)
-    scope = ctx.user.scope
+    scope = ctx.scope
     explanation = await ctx.runtime.runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains)
     reasons = explanation.reasons if "payloads" in ctx.user.permissions else ()
     return {"status": explanation.status, "reasons": [redactor.text(reason) for reason in reasons]}
@@ -265,7 +266,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     """
     require(ctx.user, "dispatch")
     body = await _parse_body(ctx, DispatchBody)
-    scope = ctx.user.scope
+    scope = ctx.scope
     body.tenant = body.tenant or scope.tenant
     # Check the scope first, because the error for an unknown job would reveal which jobs exist.
     if scope.jobs is not None and body.job not in scope.jobs:
@@ -274,7 +275,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     options["idempotency_key"] = ctx.request.headers.get("idempotency-key")
     overrides: Any = {name: value for name, value in options.items() if value is not None}
     envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
-    scope.check_dispatch(envelope, ctx.runtime.definition(body.job).queue)
+    scope.check_dispatch(envelope, get_definitions(ctx.runtime)[body.job].queue)
     [handle] = await dispatch_with_audit(ctx.runtime, [envelope.model_copy(update={"dispatched_by": ctx.user.name})])
     return {"id": handle.id, "existing": handle.existing}
 
@@ -297,11 +298,11 @@ async def replay_run(ctx: RequestContext) -> Any:
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, ReplayBody)
     if body.payload is None:
-        new_id = await ctx.runtime.runs.replay_run(run.id, reason=body.reason)
+        new_id = await dispatch_replay(ctx.runtime.runs, run.id, reason=body.reason)
     else:
         actions.require_edit_permission(ctx)
         [redacted] = await ctx.redactor.redact([run])
-        definition = ctx.runtime.definition(run.job)
+        definition = get_definitions(ctx.runtime)[run.job]
         payload = restore_secrets(body.payload, redacted.payload, run.payload)
         new_id = await actions.replay_edited(ctx, run, lambda: decode_payload(definition, payload), body.reason)
     return {"id": new_id, "existing": False}
@@ -354,7 +355,7 @@ async def get_operation(ctx: RequestContext) -> Any:
 
 async def list_queues(ctx: RequestContext) -> Any:
     """List queues."""
-    return [queue for queue in await ctx.runtime.queues.list() if ctx.user.scope.has_queue(queue.name)]
+    return [queue for queue in await ctx.runtime.queues.list() if ctx.scope.has_queue(queue.name)]
 
 
 async def update_queue(ctx: RequestContext) -> Any:
@@ -392,7 +393,7 @@ async def list_schedules(ctx: RequestContext) -> Any:
 
     `payload` is null unless the user has the `payloads` permission.
     """
-    return await ctx.redactor.redact_schedules(filter(ctx.user.scope.contains, await ctx.runtime.schedules.list()))
+    return await ctx.redactor.redact_schedules(filter(ctx.scope.contains, await ctx.runtime.schedules.list()))
 
 
 async def delete_schedule(ctx: RequestContext) -> Any:

@@ -65,7 +65,6 @@ class User:
         name: The principal that is recorded in the audit log. Users with the same name
             can read each other's dispatches through the admin API.
         permissions: All permissions of the user, including those from the role.
-        scope: The runs that the permissions apply to.
 
     Example:
         ```python
@@ -77,7 +76,7 @@ class User:
 
     name: str
     permissions: frozenset[Permission]
-    scope: Scope
+    _scope: Scope
 
     def __init__(
         self,
@@ -127,7 +126,12 @@ class User:
             role_permissions = ROLES["operator"]
         object.__setattr__(self, "name", name)
         object.__setattr__(self, "permissions", role_permissions.union(permissions or ()))
-        object.__setattr__(self, "scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))
+        object.__setattr__(self, "_scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))
+
+
+def get_scope(user: User) -> Scope:
+    """Return the runs that a user's permissions apply to."""
+    return user._scope  # pyright: ignore[reportPrivateUsage]
 
 
 Authorize: TypeAlias = Callable[[Request], User | Awaitable[User | None] | None]
@@ -220,28 +224,8 @@ class Tokens:
         """
         return self._current_users().get(_digest(token.strip()))
 
-    def token_mac(self, token: str, session_id: str) -> str:
-        """Compute the MAC that binds a session to a token without revealing either.
-
-        Args:
-            token: The token that the user signed in with.
-            session_id: The ID of the new session.
-
-        Returns:
-            The HMAC-SHA256 of the session ID, keyed by the token's digest, in hex.
-        """
-        return _compute_mac(_digest(token.strip()), session_id)
-
-    def verify_mac(self, session_id: str, mac: str) -> User | None:
-        """Find the user whose token produced a session's MAC.
-
-        Args:
-            session_id: The ID of the session.
-            mac: The result of `token_mac` for that session.
-
-        Returns:
-            The user, or `None` if the token has since been removed or changed.
-        """
+    def _verify_mac(self, session_id: str, mac: str) -> User | None:
+        """Return the user whose current token produced a session's `token_mac`, if any."""
         expected = mac.encode(errors="replace")
         for key, user in self._current_users().items():
             if hmac.compare_digest(_compute_mac(key, session_id).encode(), expected):
@@ -258,6 +242,11 @@ class Tokens:
                 self._users = {}
                 logger.error("All tokens are rejected until the token file is fixed: %s", error)
         return self._users
+
+
+def token_mac(token: str, session_id: str) -> str:
+    """Compute the MAC that binds a session to a token without revealing either."""
+    return _compute_mac(_digest(token.strip()), session_id)
 
 
 def parse_bearer_token(request: Request) -> str | None:
@@ -332,5 +321,6 @@ def require(user: User, permission: Permission) -> None:
 
 def require_path(user: User, path: str) -> None:
     """Raise `PolicyDenied` unless the route at `path` can enforce the user's scope."""
-    if not user.scope.allows_path(path):
-        raise user.scope.denied_error()
+    scope = get_scope(user)
+    if not scope.allows_path(path):
+        raise scope.denied_error()

@@ -16,9 +16,10 @@ from starlette.requests import Request
 
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import get_session, get_store
 from actorjobs._store.admin.audit import truncate_name
 from actorjobs.errors import ActorJobsError
-from actorjobs.web._auth.permissions import Tokens, User
+from actorjobs.web._auth.permissions import Tokens, User, token_mac
 
 logger = logging.getLogger("actorjobs.dashboard")
 
@@ -53,24 +54,26 @@ class Sessions:
         session_id = secrets.token_urlsafe(32)
         with acting_as(user.name, via="dashboard"):
             await self._runtime.audit.record("sign in", f"from {client_address(request)}")
-        mac = self._tokens.token_mac(token, session_id)
-        await self._runtime.store.sessions.begin(_digest(session_id), truncate_name(user.name), mac, self._lifetime)
+        mac = token_mac(token, session_id)
+        await get_store(self._runtime).sessions.begin(
+            _digest(session_id), truncate_name(user.name), mac, self._lifetime
+        )
         return session_id
 
     async def get_user(self, request: Request) -> User | None:
         """Return the user of the request's session, with the token's current permissions."""
         session_id = request.cookies.get(SESSION_COOKIE)
-        session = await self._runtime.store.sessions.find(_digest(session_id)) if session_id else None
-        return self._tokens.verify_mac(session_id, session[1]) if session_id and session else None
+        session = await get_store(self._runtime).sessions.find(_digest(session_id)) if session_id else None
+        return self._tokens._verify_mac(session_id, session[1]) if session_id and session else None  # pyright: ignore[reportPrivateUsage]
 
     async def end(self, request: Request) -> None:
         """End the session of this request, if it has one."""
         digest = _digest(request.cookies.get(SESSION_COOKIE, ""))
-        session = await self._runtime.store.sessions.find(digest)
+        session = await get_store(self._runtime).sessions.find(digest)
         if session:
-            await self._runtime.store.sessions.end(digest)
+            await get_store(self._runtime).sessions.end(digest)
             with acting_as(session[0] or "unknown", via="dashboard"):
-                await self._runtime.audit.record_done("sign out", f"from {client_address(request)}")
+                await get_session(self._runtime).audit_writer.record_done("sign out", f"from {client_address(request)}")
 
 
 class LoginThrottle:

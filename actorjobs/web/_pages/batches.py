@@ -13,6 +13,7 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
+from actorjobs._runtime.runtime import get_store
 from actorjobs._store.workflows.batches import callback_batch_ids
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import require_action
@@ -57,7 +58,7 @@ async def list_batches(ctx: RequestContext) -> Response:
 async def show_batch(ctx: RequestContext) -> Response:
     """Render a batch with its flow diagram and its failed runs."""
     batch = await ctx.runtime.batches.get(ctx.request.path_params["id"])
-    flow = await ctx.runtime.store.batches.flow(batch.id, MAX_CELLS)
+    flow = await get_store(ctx.runtime).batches.flow(batch.id, MAX_CELLS)
     runs = ctx.runtime.runs
     now = await ctx.data.now()
     counts = Counter({str(state): count for state, count in (await runs.count_by_state(batch=batch.id)).items()})
@@ -65,7 +66,7 @@ async def show_batch(ctx: RequestContext) -> Response:
     for state in FAILED_STATES:
         if counts[state]:
             failed_runs.extend(await runs.list(batch=batch.id, state=state, limit=MAX_FAILED_RUNS))
-    children = await ctx.runtime.store.batches.list_children(batch.id, MAX_CHILD_BATCHES)
+    children = await get_store(ctx.runtime).batches.list_children(batch.id, MAX_CHILD_BATCHES)
     members = _build_member_nodes(flow.runs, sum(counts.values()) if children else batch.total)
     members += _build_child_nodes(children)
     stages = [[node] for node in await _load_ancestor_nodes(ctx, batch, flow.runs)]

@@ -11,6 +11,7 @@ from typing import Final
 from starlette.responses import Response
 
 from actorjobs._model.run import Run
+from actorjobs._runtime.runtime import get_store
 from actorjobs._store.records import ErrorGroup
 from actorjobs._store.search.error_groups import HALF_AN_HOUR
 from actorjobs._store.search.statistics import bucket_starts
@@ -29,8 +30,8 @@ MAX_RUNS: Final = 20
 async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
     """Return the error groups in the user's scope, with redacted messages."""
     groups = await ctx.data.errors()
-    load = partial(ctx.runtime.store.runs.get_each, [group.example for group in groups], omit_large=True)
-    examples = await ctx.state.cache.fresh(f"examples {ctx.user.scope}", load)
+    load = partial(get_store(ctx.runtime).runs.get_each, [group.example for group in groups], omit_large=True)
+    examples = await ctx.state.cache.fresh(f"examples {ctx.scope}", load)
     redacted = {run.id: run for run in await ctx.redactor.redact(run for run in examples if isinstance(run, Run))}
     return [
         replace(group, error=run.errors[-1])
@@ -43,9 +44,10 @@ async def list_error_groups(ctx: RequestContext) -> Response:
     """Render the error groups with charts of the last 24 hours."""
     groups = await load_error_groups(ctx)
     now = await ctx.data.now()
-    scope = ctx.user.scope
+    scope = ctx.scope
     recent = await ctx.state.cache.recent(
-        f"error counts {scope}", partial(ctx.runtime.errors.recent_counts, **scope.restrict())
+        f"error counts {scope}",
+        partial(ctx.runtime.errors._recent_counts, **scope.restrict()),  # pyright: ignore[reportPrivateUsage]
     )
     times = bucket_starts(now, HALF_AN_HOUR, BUCKETS)
     counts = {group.id: [recent.get(group.id, {}).get(at, 0) for at in times] for group in groups}
@@ -69,7 +71,7 @@ def _draw_chart(counts: Sequence[int]) -> object:
 
 async def show_error_group(ctx: RequestContext) -> Response:
     """Render an error group with its latest error and its newest runs."""
-    criteria = ctx.user.scope.restrict()
+    criteria = ctx.scope.restrict()
     group = await ctx.runtime.errors.get(ctx.request.path_params["id"], **criteria)
     example = await ctx.data.run(group.example)
     [redacted] = await ctx.redactor.redact([example])

@@ -9,6 +9,7 @@ from typing import Any
 from starlette.responses import Response
 
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._runtime.runtime import get_definitions, get_store
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
@@ -20,14 +21,17 @@ from actorjobs.web._request import RequestContext
 
 async def list_jobs(ctx: RequestContext) -> Response:
     """Render the jobs with their statistics for the last day."""
-    store = ctx.runtime.store
+    store = get_store(ctx.runtime)
     stats = await ctx.data.last_day_stats()
     worker_jobs = {job for worker in await store.workers.list() if worker.metadata for job in worker.metadata.jobs}
     by_job: defaultdict[str, list[AttemptStats]] = defaultdict(list)
     for bucket in stats:
         by_job[bucket.job].append(bucket)
     names = sorted({*ctx.runtime.job_names, *worker_jobs, *(bucket.job for bucket in stats)})
-    rows = [{"name": name, "definition": ctx.runtime.find(name), **_summarize(by_job[name])} for name in names]
+    rows = [
+        {"name": name, "definition": get_definitions(ctx.runtime).get(name), **_summarize(by_job[name])}
+        for name in names
+    ]
     return await ctx.render.page("jobs.html", jobs=rows, worker_jobs=worker_jobs)
 
 
@@ -58,7 +62,7 @@ def success_rate(succeeded: int, failed: int) -> float | None:
 
 async def show_job(ctx: RequestContext) -> Response:
     """Render a job with its dispatch form, or dispatch the submitted payload."""
-    definition = ctx.runtime.definition(ctx.request.path_params["name"])
+    definition = get_definitions(ctx.runtime)[ctx.request.path_params["name"]]
     form = await ctx.form() if ctx.request.method == "POST" else None
     error_message = None
     if form is not None:

@@ -15,6 +15,7 @@ from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageState, StepRecord
 from actorjobs._model.run import Run
+from actorjobs._runtime.runtime import get_definitions
 from actorjobs.errors import PayloadInvalid, ResultInvalid, RunStateConflict
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value
@@ -69,7 +70,7 @@ def _build_form(
 
 
 def _find_declared_type(ctx: RequestContext, run: Run, name: str) -> codec.TypeCodec | None:
-    definition = ctx.runtime.find(run.job)
+    definition = get_definitions(ctx.runtime).get(run.job)
     return None if definition is None else definition.messages.get(name)
 
 

@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
 from actorjobs._model.run import RunState
+from actorjobs._runtime.runtime import get_store
 from actorjobs._runtime.titles import JobLabels
 from actorjobs._store.records import AttemptStats, AuditEntry, ErrorGroup, QueueCounts, QueueInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, bucket_starts
@@ -86,7 +87,7 @@ class QueueRow:
 
 async def show_overview(ctx: RequestContext) -> Response:
     """Render the overview. Scoped users are redirected to the run list."""
-    if not ctx.user.scope.is_unrestricted:
+    if not ctx.scope.is_unrestricted:
         return ctx.render.redirect("/runs")
     now = await ctx.data.now()
     rows = await build_queue_rows(ctx)
@@ -130,7 +131,7 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
     minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
     rows: list[QueueRow] = []
     for name, counts in backlog.queues.items():
-        if not ctx.user.scope.has_queue(name):
+        if not ctx.scope.has_queue(name):
             continue
         succeeded = _sum_by_minute(stats[name], "succeeded", minutes)
         failed = _sum_by_minute(stats[name], "failed", minutes)
@@ -153,7 +154,7 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
 
 async def _load_hour_stats(ctx: RequestContext) -> Sequence[AttemptStats]:
     """Return the last hour's attempt counts by minute, queue and job."""
-    store = ctx.runtime.store
+    store = get_store(ctx.runtime)
 
     async def load() -> Sequence[AttemptStats]:
         return await store.statistics.since(await store.now() - timedelta(minutes=CHART_MINUTES - 1), MINUTE)
@@ -183,7 +184,7 @@ async def _load_backlog_series(
     A minute without a sample repeats the previous value. Samples are missing when no
     worker was active or the backlog was very large.
     """
-    store = ctx.runtime.store
+    store = get_store(ctx.runtime)
     samples = await ctx.state.cache.fresh("waiting", lambda: store.statistics.waiting(minutes[0]))
     overall = {sample.at: sample.waiting for sample in samples if not sample.queue}
     selected = {sample.at: sample.waiting for sample in samples if sample.queue == queue} if queue else overall
@@ -215,7 +216,9 @@ async def _load_annotations(
 
 async def _load_pause_entries(ctx: RequestContext) -> Sequence[AuditEntry]:
     """Return the latest audit entries for pauses and resumes."""
-    return await ctx.state.cache.fresh("pauses", lambda: ctx.runtime.store.audit.list(200, actions=("pause", "resume")))
+    return await ctx.state.cache.fresh(
+        "pauses", lambda: get_store(ctx.runtime).audit.list(200, actions=("pause", "resume"))
+    )
 
 
 async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[tuple[RunState, int, str]]:

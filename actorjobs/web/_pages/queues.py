@@ -24,8 +24,8 @@ def require_queue(ctx: RequestContext) -> str:
     """
     require(ctx.user, "queues")
     name: str = ctx.request.path_params["name"]
-    if not ctx.user.scope.has_queue(name):
-        raise ctx.user.scope.denied_error()
+    if not ctx.scope.has_queue(name):
+        raise ctx.scope.denied_error()
     return name
 
 

@@ -18,6 +18,7 @@ from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
+from actorjobs._runtime.runtime import get_definitions, get_session, get_store
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
@@ -126,7 +127,7 @@ async def _load_counts(ctx: RequestContext, query: str) -> RunCounts | None:
     any_state = with_term(query, "state", None)
     if not {"search", "payload"}.isdisjoint(parse_search(any_state)):
         return None
-    return await ctx.state.cache.fresh(f"counts {ctx.user.scope} {any_state}", partial(ctx.search.counts, any_state))
+    return await ctx.state.cache.fresh(f"counts {ctx.scope} {any_state}", partial(ctx.search.counts, any_state))
 
 
 def _count_runs(runs: Sequence[Run]) -> RunCounts:
@@ -201,7 +202,7 @@ async def show_run(ctx: RequestContext) -> Response:
     """Render a run with its timeline, errors, journal, messages, logs, payload and history."""
     run = await ctx.data.run(ctx.request.path_params["id"])
     runs = ctx.runtime.runs
-    scope = ctx.user.scope
+    scope = ctx.scope
     attempts, steps, messages, history, explanation, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
@@ -227,7 +228,7 @@ async def show_run(ctx: RequestContext) -> Response:
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
     # The secrets of earlier generations are gone, so their values cannot be redacted.
-    stream = await ctx.runtime.store.streams.entries(run.id, current=True) if can_read else []
+    stream = await get_store(ctx.runtime).streams.entries(run.id, current=True) if can_read else []
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
         "run.html",
@@ -252,7 +253,7 @@ async def show_run(ctx: RequestContext) -> Response:
         has_more_children=len(children) == MAX_CHILDREN,
         run_time=run_time,
         contents={name: value for name in JSON_FIELDS if (value := getattr(redacted, name)) not in (None, {})},
-        is_registered=ctx.runtime.find(run.job) is not None,
+        is_registered=get_definitions(ctx.runtime).get(run.job) is not None,
         actions=allowed_actions(ctx.user, run.state),
         can_reveal=can_read and "secrets" in ctx.user.permissions and _get_contents(redacted) != _get_contents(run),
     )
@@ -332,7 +333,7 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
     """Render the payload editor, or replay the run with the submitted payload."""
     actions.require_edit_permission(ctx)
     run = await ctx.data.run(ctx.request.path_params["id"])
-    definition = ctx.runtime.definition(run.job)
+    definition = get_definitions(ctx.runtime)[run.job]
     [redacted] = await ctx.redactor.redact([run])
     form = await ctx.form() if ctx.request.method == "POST" else None
     reason = form_value(form or {}, "reason")
@@ -419,8 +420,8 @@ async def stop_operation(ctx: RequestContext) -> Response:
     """Request that a bulk operation stop."""
     operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
     actions.require_action(ctx, operation.action)
-    await ctx.runtime.store.operations.stop(operation.id, ctx.user.name)
-    await ctx.runtime.audit.record_done("stop", f"{operation.action} of {operation.target}")
+    await get_store(ctx.runtime).operations.stop(operation.id, ctx.user.name)
+    await get_session(ctx.runtime).audit_writer.record_done("stop", f"{operation.action} of {operation.target}")
     return ctx.render.redirect(f"/operations/{operation.id}")
 
 

@@ -25,7 +25,7 @@ async def require_schedule(ctx: RequestContext) -> str:
     require(ctx.user, "queues")
     name: str = ctx.request.path_params["name"]
     schedules = await ctx.runtime.schedules.list()
-    if not any(schedule.name == name and ctx.user.scope.contains(schedule) for schedule in schedules):
+    if not any(schedule.name == name and ctx.scope.contains(schedule) for schedule in schedules):
         raise UnknownSchedule(f"Schedule {name[:128]!r} does not exist.")
     return name
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from actorjobs._model.run import BatchState
 from actorjobs.errors import ActorJobsError
-from actorjobs.web._auth.permissions import User
+from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import Queries
 from actorjobs.web._render.formatting import format_count
 
@@ -26,7 +26,7 @@ class MenuItem:
 
 async def build_menu(user: User, data: Queries) -> Sequence[Sequence[MenuItem]]:
     """Return the pages that the user can open, in groups."""
-    scope = user.scope
+    scope = get_scope(user)
     dead_letters = paused_queues = paused_schedules = active_batches = 0
     with suppress(ActorJobsError):  # The page itself reports store errors.
         if scope.is_unrestricted:  # The counts cover all runs, so scoped users must not see them.

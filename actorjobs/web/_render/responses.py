@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlencode
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from actorjobs.web._auth.permissions import SAME_SITE_COOKIE, User
+from actorjobs.web._auth.permissions import SAME_SITE_COOKIE, User, get_scope
 from actorjobs.web._data import Queries
 from actorjobs.web._http import form_value, safe_redirect_path
 from actorjobs.web._render.formatting import format_clock, parse_time_zone
@@ -62,6 +62,7 @@ class Renderer:
             "has_session": self._has_session,
             "dashboard": self._state,
             "user": self._user,
+            "allows_path": get_scope(self._user).allows_path,
             "url": self.url,
             "path": path,
             "current_url": self._request.url.path + (f"?{self._request.url.query}" if self._request.url.query else ""),

@@ -58,7 +58,8 @@ def test_first_backend_is_created_before_other_threads_create_theirs(sqlite_url:
 def test_observer_imports_the_orm_eagerly() -> None:
     script = """
 import sys
-from actorjobs.integrations.celery import Celery, CeleryObserver
+from celery import Celery
+from actorjobs.integrations.celery import CeleryObserver
 app = Celery(backend="db+postgresql://127.0.0.1:1/none")
 print("sqlalchemy.orm" in sys.modules, CeleryObserver(app) and "sqlalchemy.orm" in sys.modules)
 """
@@ -68,7 +69,8 @@ print("sqlalchemy.orm" in sys.modules, CeleryObserver(app) and "sqlalchemy.orm" 
 def test_rejected_task_is_reported_as_failed(sqlite_url: str) -> None:
     script = """
 import asyncio, sys, celery.exceptions, actorjobs as aj
-from actorjobs.integrations.celery import Celery, call_task
+from celery import Celery
+from actorjobs.integrations.celery import call_task
 app = Celery(backend="cache+memory://")
 
 @app.task

@@ -10,10 +10,11 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from celery import Celery
 from kombu import Connection, Queue
 
 import actorjobs as aj
-from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, requeue_rejected
+from actorjobs.integrations.celery import CeleryBridge, ModelFields, call_errback, requeue_rejected
 from actorjobs.integrations.celery._transport.consumer import BridgeConsumer
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing

@@ -100,7 +100,7 @@ def test_options_and_schedules_are_migrated(run: Run, tmp_path: Path) -> None:
     (tmp_path / "moved.py").write_text(source, encoding="utf-8")
     script = """
 import json, moved
-jobs = {name: moved.runtime.definition(name) for name in moved.runtime.job_names}
+jobs = {name: moved.runtime._registry.jobs[name] for name in moved.runtime.job_names}
 options = {
     name: [job.queue, job.retry.attempts, job.timeout, job.template["priority"]]
     for name, job in jobs.items()

@@ -11,9 +11,10 @@ from pathlib import Path
 from uuid import UUID
 
 import pytest
+from celery import Celery
 
 import actorjobs as aj
-from actorjobs.integrations.celery import Celery, forward
+from actorjobs.integrations.celery import forward
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS
 from tests.integrations.celery.test_bridge import bridged, wait_for_finished

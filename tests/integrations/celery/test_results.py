@@ -6,8 +6,10 @@ import asyncio
 from typing import Any
 from uuid import uuid4
 
+from celery import Celery
+
 import actorjobs as aj
-from actorjobs.integrations.celery import Celery, CeleryObserver
+from actorjobs.integrations.celery import CeleryObserver
 from tests.support.waiting import until
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from celery import Celery
 from kombu import pools
 
 import actorjobs as aj
-from actorjobs.integrations.celery import Celery, CeleryBridge, call_task
+from actorjobs.integrations.celery import CeleryBridge, call_task
 from tests.integrations.celery.conftest import Shop
 from tests.support.waiting import until
 

@@ -82,7 +82,7 @@ class Tasks(TransactionTestCase):
         assert [added.return_value, numbered.return_value, undiscovered.return_value] == [3, 1, -7]
         assert (failed.status, failed.attempts) == (TaskResultStatus.FAILED, 2)
         assert [error.exception_class for error in failed.errors] == [Declined] * 2
-        jobs = [runtime.sync_client.read(result.id)[0].job for result in (added, undiscovered)]
+        jobs = [runtime._sync_client.read(result.id)[0].job for result in (added, undiscovered)]
         assert jobs == [add.module_path, ANY_TASK]
 
     def test_finished_signal_is_sent_only_for_finished_runs(self) -> None:
@@ -114,11 +114,11 @@ class Tasks(TransactionTestCase):
     def test_priority_queue_and_run_after_are_mapped(self) -> None:
         later = timezone.now() + timedelta(hours=1)
         result = add.using(priority=-30, queue_name="queue_1", run_after=later).enqueue(1, 2)
-        run, _ = runtime.sync_client.read(result.id)
+        run, _ = runtime._sync_client.read(result.id)
         assert (run.priority, run.queue, run.available_at) == (2, "queue_1", later)
         assert add.get_result(result.id).task == result.task
         priorities = [
-            runtime.sync_client.read(add.using(priority=priority).enqueue(1, 2).id)[0].priority
+            runtime._sync_client.read(add.using(priority=priority).enqueue(1, 2).id)[0].priority
             for priority in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
@@ -129,7 +129,7 @@ class Tasks(TransactionTestCase):
             connection.close()
             before = timezone.now()
             later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
-            assert runtime.sync_client.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
+            assert runtime._sync_client.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
             result = add.enqueue(1, 2)
             perform(result)
             slack = timedelta(hours=1)  # Allow for clock skew. A time zone bug would be off by nine hours.
@@ -175,7 +175,7 @@ class Tasks(TransactionTestCase):
 
     def test_task_can_be_scheduled(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
-        [accepted] = runtime.sync_client.accept(
+        [accepted] = runtime._sync_client.accept(
             [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)]
         )
         result = add.get_result(accepted.run_id)

@@ -103,25 +103,25 @@ def fake() -> JobContext[Services]:
 
 
 def test_definition_reflects_class_attributes() -> None:
-    definition = BuildReport.definition
+    definition = BuildReport._definition
     assert (definition.name, definition.queue, definition.aliases) == ("reports:build", "reports", ("reports:make",))
     assert definition.retry == Retry(2, Fixed(5))
     assert (definition.timeout, definition.declared["tags"]) == (60, ("report",))
     assert definition.script == f"{__name__}:BuildReport"
     assert definition.is_async
-    assert not Plain.definition.is_async
+    assert not Plain._definition.is_async
     assert get_definition(BuildReport) is definition
 
 
 def test_defaults_of_an_abstract_base_are_shared() -> None:
-    definition = Inherited.definition
+    definition = Inherited._definition
     assert (definition.queue, definition.declared["expires_in"], definition.retry) == ("app", 60, Retry(7, Fixed(2)))
     assert definition.decode_payload('{"id": 1}') == ReportRef(id=1)
     assert definition.decode_result({"text": "x"}) == Report(text="x")
 
 
 def test_subclass_attributes_override_the_base() -> None:
-    definition = Overriding.definition
+    definition = Overriding._definition
     assert (definition.queue, definition.retry) == ("own", Retry(1))
     assert "expires_in" not in definition.declared
 
@@ -136,7 +136,7 @@ def test_retries_and_retry_delay_combine_across_base_classes() -> None:
 
         def perform(self, payload: ReportRef, ctx: JobContext) -> None: ...
 
-    assert Concrete.definition.retry == Retry(5, Fixed(3))
+    assert Concrete._definition.retry == Retry(5, Fixed(3))
 
 
 def test_rejects_retry_with_retries_even_if_the_base_sets_retry() -> None:
@@ -162,11 +162,11 @@ def test_generic_parameters_resolve_through_several_base_classes() -> None:
         def perform(self, payload: Page[int], ctx: JobContext) -> int:
             return payload.item
 
-    assert Concrete.definition.decode_payload('{"item": "5"}').item == 5
+    assert Concrete._definition.decode_payload('{"item": "5"}').item == 5
     with pytest.raises(PayloadInvalid):
-        Concrete.definition.decode_payload('{"item": "x"}')
+        Concrete._definition.decode_payload('{"item": "x"}')
     with pytest.raises(ResultInvalid):
-        Concrete.definition.encode_result("x")
+        Concrete._definition.encode_result("x")
 
 
 def test_abstract_job_cannot_be_used() -> None:
@@ -179,7 +179,7 @@ def test_abstract_job_cannot_be_used() -> None:
     ):
         with pytest.raises(InvalidOption, match=r"ApplicationJob is abstract\. Give it a name"):
             action()
-    assert not hasattr(ApplicationJob, "definition")
+    assert not hasattr(ApplicationJob, "_definition")
 
 
 def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
@@ -193,11 +193,11 @@ def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
         name = "reports:child"
         zone: str = "a"
 
-    assert Named.definition.name == "reports:child"
-    assert (Named.definition.aliases, Named.definition.title) == ((), None), "aliases and title are not inherited"
-    assert (BuildReport.definition.title, Named.definition.display_fields) == ("report", ("id",))
+    assert Named._definition.name == "reports:child"
+    assert (Named._definition.aliases, Named._definition.title) == ((), None), "aliases and title are not inherited"
+    assert (BuildReport._definition.title, Named._definition.display_fields) == ("report", ("id",))
     assert Named.envelope(ReportRef(id=1)).constructor_args == {"locale": "en", "pages": [], "zone": "a"}
-    assert BuildReport.definition.name == "reports:build"
+    assert BuildReport._definition.name == "reports:build"
 
 
 def test_discovery_skips_abstract_jobs() -> None:
@@ -229,12 +229,12 @@ def test_constructor_arguments_are_kept_on_the_run_with_defaults() -> None:
 
 
 async def test_the_worker_constructs_the_job_from_stored_arguments() -> None:
-    definition = BuildReport.definition
+    definition = BuildReport._definition
     bound = definition.decode_payload('{"id": 1}', '{"locale": "de", "pages": [2]}')
     assert await definition.invoke(bound, '{"locale": "de", "pages": [2]}', fake()) == Report(text="1 de [2]")
     assert await definition.invoke(bound, None, fake()) == Report(text="1 en []")
-    bound = Inherited.definition.decode_payload('{"id": 1}', '{"city": "Ulm"}')
-    assert await Inherited.definition.invoke(bound, '{"city": "Ulm"}', fake()) == Report(text="euUlm")
+    bound = Inherited._definition.decode_payload('{"id": 1}', '{"city": "Ulm"}')
+    assert await Inherited._definition.invoke(bound, '{"city": "Ulm"}', fake()) == Report(text="euUlm")
 
 
 def test_job_class_can_be_instantiated_directly() -> None:
@@ -272,16 +272,16 @@ def test_a_required_constructor_argument_must_be_given() -> None:
 @pytest.mark.parametrize("stored", [f'{{"locale": ["{SECRET}"]}}', f'{{"local": "{SECRET}"}}', "[]", "{", '"x"'])
 def test_stored_constructor_arguments_are_validated_again(stored: str) -> None:
     with pytest.raises(PayloadInvalid, match=r"^constructor_args") as raised:
-        BuildReport.definition.decode_payload('{"id": 1}', stored)
+        BuildReport._definition.decode_payload('{"id": 1}', stored)
     assert SECRET not in str(raised.value)
     with pytest.raises(PayloadInvalid, match=r"^constructor_args"):
-        BuildReport.definition.invoke(ReportRef(id=1), stored, fake())
+        BuildReport._definition.invoke(ReportRef(id=1), stored, fake())
 
 
 def test_rejects_arguments_for_a_job_without_constructor_arguments() -> None:
-    Plain.definition.decode_payload('{"id": 1}', "{}")
+    Plain._definition.decode_payload('{"id": 1}', "{}")
     with pytest.raises(PayloadInvalid, match="takes no constructor arguments"):
-        Plain.definition.decode_payload('{"id": 1}', '{"a": 1}')
+        Plain._definition.decode_payload('{"id": 1}', '{"a": 1}')
 
 
 def test_constructor_annotation_resolves_in_its_defining_module() -> None:
@@ -363,7 +363,7 @@ class CustomBackoff(Job[ReportRef, None]):
     [(None, None), ('{"returns": 2.5}', 2.5), ('{"returns": "failures"}', 30), ('{"returns": "minute"}', 60)],
 )
 def test_a_job_may_set_its_own_backoff(stored: str | None, seconds: float | None) -> None:
-    assert CustomBackoff.definition.backoff_override(3, ValueError(), stored) == seconds
+    assert CustomBackoff._definition.backoff_override(3, ValueError(), stored) == seconds
 
 
 @pytest.mark.parametrize(
@@ -371,12 +371,12 @@ def test_a_job_may_set_its_own_backoff(stored: str | None, seconds: float | None
 )
 def test_failing_backoff_falls_back_to_the_retry_policy(stored: str, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "actorjobs.job"):
-        assert CustomBackoff.definition.backoff_override(1, ValueError(), stored) is None
+        assert CustomBackoff._definition.backoff_override(1, ValueError(), stored) is None
     assert "backoff() of job 'backoff:job' failed" in caplog.text
 
 
 def test_job_without_backoff_is_not_instantiated() -> None:
-    assert BuildReport.definition.backoff_override(1, ValueError(), "corrupt") is None
+    assert BuildReport._definition.backoff_override(1, ValueError(), "corrupt") is None
 
 
 # --- invalid job classes ---------------------------------------------------------------------------------------------
@@ -471,7 +471,7 @@ def test_the_payload_may_be_a_type_alias() -> None:
 
 def test_class_attributes_have_the_types_of_job_options() -> None:
     attributes = {name: get_args(hint)[0] for name, hint in get_type_hints(Job).items()}
-    del attributes["name"], attributes["definition"]
+    del attributes["name"], attributes["_definition"]
     # Narrower, so that code can read these attributes without checking for None.
     expected = get_type_hints(JobOptions) | {"queue": str, "tags": Sequence[str], "chunk": Chunk | None}
     del expected["upcast"]  # a class method
@@ -482,9 +482,9 @@ def test_class_and_function_jobs_have_the_same_defaults() -> None:
     @job(Plain.name)
     async def plain(payload: ReportRef) -> None: ...
 
-    shared = JOB_CHECKS.keys() & {field.name for field in dataclasses.fields(plain.definition)}
+    shared = JOB_CHECKS.keys() & {field.name for field in dataclasses.fields(plain._definition)}
     for name in (shared - {"upcast"}) | {"queue"}:
-        assert getattr(Plain.definition, name) == getattr(plain.definition, name), name
+        assert getattr(Plain._definition, name) == getattr(plain._definition, name), name
 
 
 def test_an_option_works_without_an_attribute_on_the_base_class(monkeypatch: pytest.MonkeyPatch) -> None:

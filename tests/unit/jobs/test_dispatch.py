@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from actorjobs._jobs import Job, JobContext, JobDefaults, JobRef, Queue, RunHandle, build_request, job
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through, tenant
+from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, parse_trace_id
 from actorjobs._model.transaction import Transaction
@@ -90,7 +91,7 @@ class Recorder:
         self.calls.append(("cancel", run_id, reason))
         return self._run()
 
-    async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         self.calls.append(("replay", run_id, delay, reason))
         return "replayed"
 
@@ -414,20 +415,20 @@ async def test_a_handle_from_a_dispatch_stays_with_its_runtime(recorder: Recorde
 
 def test_defaults_apply_only_to_unset_options() -> None:
     defaults = JobDefaults(retry=Retry(9), timeout=timedelta(minutes=1), expires_in=5, retention=6, tags=["d"])
-    bare = defaults.complete(export.envelope(1))
+    bare = apply_defaults(defaults, export.envelope(1))
     assert (bare.max_attempts, bare.timeout, bare.expires_in, bare.retention, bare.tags) == (9, 60, 5, 6, ("d",))
-    full = defaults.complete(welcome.envelope(Welcome(email="a"), expires_in=77))
+    full = apply_defaults(defaults, welcome.envelope(Welcome(email="a"), expires_in=77))
     assert (full.max_attempts, full.timeout, full.expires_in, full.retention, full.tags) == (3, 30, 77, 6, ("mail",))
-    assert defaults.complete(export.options(retry=Retry(2)).envelope(1)).max_attempts == 2
+    assert apply_defaults(defaults, export.options(retry=Retry(2)).envelope(1)).max_attempts == 2
 
 
 def test_defaults_fill_in_a_definition() -> None:
     defaults = JobDefaults(retry=Retry(9, Exponential(base=1)), timeout=60, tags=["d"])
-    definition = export.definition.with_defaults(defaults)
+    definition = export._definition.with_defaults(defaults)
     assert (definition.retry, definition.timeout) == (Retry(9, Exponential(base=1)), 60)
-    assert welcome.definition.with_defaults(defaults).retry == Retry(3)
-    assert welcome.definition.with_defaults(JobDefaults()) is welcome.definition
-    assert export.definition.timeout is None
+    assert welcome._definition.with_defaults(defaults).retry == Retry(3)
+    assert welcome._definition.with_defaults(JobDefaults()) is welcome._definition
+    assert export._definition.timeout is None
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def fake() -> JobContext[Services]:
 
 
 def test_definition_reflects_decorator_options() -> None:
-    definition = send_welcome.definition
+    definition = send_welcome._definition
     assert (definition.name, definition.queue, definition.aliases) == ("mail:welcome", "emails", ("mail:greet",))
     assert definition.retry == Retry(attempts=3)
     declared = definition.declared
@@ -99,7 +99,7 @@ def test_definition_reflects_decorator_options() -> None:
 
 
 def test_a_definition_has_safe_defaults() -> None:
-    definition = send_plain.definition
+    definition = send_plain._definition
     assert (definition.queue, definition.retry, definition.timeout) == ("default", Retry(), None)
     assert definition.declared.keys() <= {"queue"}
     assert definition.aliases == ()
@@ -121,7 +121,7 @@ async def test_job_can_be_called_directly() -> None:
 
 
 def test_defining_imports_and_registers_nothing() -> None:
-    assert jobs.get_definition(send_welcome) is send_welcome.definition
+    assert jobs.get_definition(send_welcome) is send_welcome._definition
     assert isinstance(send_welcome, PayloadJob)
     assert isinstance(export, ArgsJob)
 
@@ -138,7 +138,7 @@ def test_defining_imports_and_registers_nothing() -> None:
     ],
 )
 def test_retries_exclude_the_first_attempt(options: Any, retry: Retry) -> None:
-    assert job("a:b", **options)(noop).definition.retry == retry
+    assert job("a:b", **options)(noop)._definition.retry == retry
 
 
 def noop() -> None: ...
@@ -153,28 +153,28 @@ async def call(definition: Definition, payload: str, ctx: JobContext[Any] | None
 
 
 async def test_a_worker_calls_a_handler_from_stored_json() -> None:
-    assert await call(send_welcome.definition, '{"email": "a", "title": "abc"}') == Receipt(to="a")
-    assert await call(send_plain.definition, '{"email": "a", "title": "abc"}') is None
-    assert await call(export.definition, '{"report_id": 7, "fmt": "csv"}') == "7.csv"
-    assert await call(count.definition, '{"when": "2030-01-01T00:00:00Z", "ids": [1], "page": null}') == 1
-    assert await call(tick.definition, "{}") is None
+    assert await call(send_welcome._definition, '{"email": "a", "title": "abc"}') == Receipt(to="a")
+    assert await call(send_plain._definition, '{"email": "a", "title": "abc"}') is None
+    assert await call(export._definition, '{"report_id": 7, "fmt": "csv"}') == "7.csv"
+    assert await call(count._definition, '{"when": "2030-01-01T00:00:00Z", "ids": [1], "page": null}') == 1
+    assert await call(tick._definition, "{}") is None
 
 
 async def test_parameter_missing_from_stored_json_uses_its_default() -> None:
-    assert await call(export.definition, '{"report_id": 7}') == "7.pdf"
+    assert await call(export._definition, '{"report_id": 7}') == "7.pdf"
 
 
 @pytest.mark.parametrize(
     ("definition", "text", "path"),
     [
-        (send_welcome.definition, f'{{"email": "{SECRET}", "title": "x"}}', "payload.title: String should have"),
-        (send_welcome.definition, f'"{SECRET}"', "payload: Input should be an object"),
-        (send_welcome.definition, f"{{{SECRET}", "payload: Invalid JSON"),
-        (export.definition, f'{{"report_id": "{SECRET}"}}', "payload.report_id: Input should be a valid integer"),
-        (export.definition, f'{{"report_id": 1, "x": "{SECRET}"}}', "payload.x: Extra inputs are not permitted"),
-        (export.definition, "{}", "payload.report_id: Field required"),
-        (export.definition, "[7]", "payload: Input should be an object"),
-        (tick.definition, '{"a": 1}', "payload.a: Extra inputs are not permitted"),
+        (send_welcome._definition, f'{{"email": "{SECRET}", "title": "x"}}', "payload.title: String should have"),
+        (send_welcome._definition, f'"{SECRET}"', "payload: Input should be an object"),
+        (send_welcome._definition, f"{{{SECRET}", "payload: Invalid JSON"),
+        (export._definition, f'{{"report_id": "{SECRET}"}}', "payload.report_id: Input should be a valid integer"),
+        (export._definition, f'{{"report_id": 1, "x": "{SECRET}"}}', "payload.x: Extra inputs are not permitted"),
+        (export._definition, "{}", "payload.report_id: Field required"),
+        (export._definition, "[7]", "payload: Input should be an object"),
+        (tick._definition, '{"a": 1}', "payload.a: Extra inputs are not permitted"),
     ],
 )
 def test_stored_json_is_validated_again(definition: Definition, text: str, path: str) -> None:
@@ -188,28 +188,28 @@ def test_stored_json_is_validated_again(definition: Definition, text: str, path:
 def test_a_function_takes_no_constructor_arguments() -> None:
     good = '{"email": "a", "title": "abc"}'
     for empty in (None, "", "{}", "null"):
-        send_welcome.definition.decode_payload(good, empty)
+        send_welcome._definition.decode_payload(good, empty)
     with pytest.raises(PayloadInvalid, match="has constructor_args, but this job takes no constructor"):
-        send_welcome.definition.decode_payload(good, '{"locale": "en"}')
+        send_welcome._definition.decode_payload(good, '{"locale": "en"}')
 
 
 def test_external_json_is_encoded_as_a_payload() -> None:
-    assert send_welcome.definition.encode_payload({"email": "a", "title": "abc"}) == {"email": "a", "title": "abc"}
-    assert export.definition.encode_payload({"report_id": "7"}) == {"report_id": 7, "fmt": "pdf"}
-    assert tick.definition.encode_payload({}) == {}
+    assert send_welcome._definition.encode_payload({"email": "a", "title": "abc"}) == {"email": "a", "title": "abc"}
+    assert export._definition.encode_payload({"report_id": "7"}) == {"report_id": 7, "fmt": "pdf"}
+    assert tick._definition.encode_payload({}) == {}
 
 
 @pytest.mark.parametrize(
     ("definition", "value", "message"),
     [
-        (send_welcome.definition, Receipt(to=SECRET), "Expected a payload of type Welcome, got Receipt"),
-        (send_welcome.definition, {"email": SECRET}, "payload.title: Field required"),
-        (send_welcome.definition, SECRET, "payload: Input should be an object"),
-        (send_welcome.definition, None, "payload: Input should be an object"),
-        (send_welcome.definition, object(), "payload is of type object, which cannot"),
-        (export.definition, [7], "payload: Input should be an object"),
-        (export.definition, {"report_id": SECRET}, "payload.report_id: Input should be a valid integer"),
-        (export.definition, {"report_id": math.nan}, "payload.report_id is NaN"),
+        (send_welcome._definition, Receipt(to=SECRET), "Expected a payload of type Welcome, got Receipt"),
+        (send_welcome._definition, {"email": SECRET}, "payload.title: Field required"),
+        (send_welcome._definition, SECRET, "payload: Input should be an object"),
+        (send_welcome._definition, None, "payload: Input should be an object"),
+        (send_welcome._definition, object(), "payload is of type object, which cannot"),
+        (export._definition, [7], "payload: Input should be an object"),
+        (export._definition, {"report_id": SECRET}, "payload.report_id: Input should be a valid integer"),
+        (export._definition, {"report_id": math.nan}, "payload.report_id is NaN"),
     ],
 )
 def test_rejects_invalid_external_json(definition: Definition, value: Any, message: str) -> None:
@@ -223,7 +223,7 @@ def returning(annotation: Any) -> Definition:
     def handler() -> Any: ...
 
     handler.__annotations__["return"] = annotation
-    return job("a:b")(handler).definition
+    return job("a:b")(handler)._definition
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_a_result_without_annotation_may_be_any_json() -> None:
     def handler():  # type: ignore[no-untyped-def]
         return None
 
-    assert cast("Definition", handler.definition).encode_result({"a": 1}) == '{"a":1}'
+    assert cast("Definition", handler._definition).encode_result({"a": 1}) == '{"a":1}'
 
 
 # --- annotations -----------------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def test_types_of_the_enclosing_function_are_found() -> None:
     async def handler(payload: Local, ctx: JobContext) -> Local:
         return payload
 
-    assert handler.definition.decode_payload('{"x": 1}') == Local(x=1)
+    assert handler._definition.decode_payload('{"x": 1}') == Local(x=1)
 
 
 def test_app_type_may_be_imported_for_type_checking_only() -> None:
@@ -315,8 +315,8 @@ def test_app_type_may_be_imported_for_type_checking_only() -> None:
     @job("a:c")
     async def plain(ctx: jobs.JobContext[Elsewhere], x: int) -> None: ...
 
-    assert handler.definition.payload.fields == ("email", "title")
-    assert plain.definition.payload.fields == ("x",)
+    assert handler._definition.payload.fields == ("email", "title")
+    assert plain._definition.payload.fields == ("x",)
 
 
 def test_a_union_of_models_and_an_annotated_model_are_one_payload() -> None:
@@ -326,9 +326,9 @@ def test_a_union_of_models_and_an_annotated_model_are_one_payload() -> None:
     @job("a:c")
     def annotated(payload: Annotated[Receipt, Field(description="x")], ctx: JobContext, /) -> None: ...
 
-    assert either.definition.decode_payload('{"to": "x"}') == Receipt(to="x")
-    assert either.definition.encode_payload(Receipt(to="x")) == {"to": "x"}
-    assert annotated.definition.decode_payload('{"to": "x"}') == Receipt(to="x")
+    assert either._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
+    assert either._definition.encode_payload(Receipt(to="x")) == {"to": "x"}
+    assert annotated._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
 
 
 def test_parameter_constraints_are_enforced() -> None:
@@ -344,7 +344,7 @@ def test_a_root_model_carries_any_other_type() -> None:
     def handler(payload: RootModel[list[int]]) -> int:
         return sum(payload.root)
 
-    definition = handler.definition
+    definition = handler._definition
     assert definition.encode_payload(RootModel[list[int]]([1, 2])) == [1, 2]
     assert definition.invoke(definition.decode_payload("[1, 2]"), None, fake()) == 3
 
@@ -356,7 +356,7 @@ def test_parameters_may_have_any_name() -> None:
 
     payload = handler.envelope(1, 2, copy=3, schema=4).payload
     assert payload == {"model_config": 1, "_private": 2, "copy": 3, "schema": 4, "self_": 0}
-    assert handler.definition.invoke(payload, None, fake()) == 10
+    assert handler._definition.invoke(payload, None, fake()) == 10
 
 
 # --- invalid jobs ----------------------------------------------------------------------------------------------------
@@ -508,7 +508,7 @@ def test_only_jobs_have_a_definition(value: Any) -> None:
 
 
 def test_invoke_returns_the_coroutine_without_running_it() -> None:
-    coroutine = tick.definition.invoke({}, None, fake())
+    coroutine = tick._definition.invoke({}, None, fake())
     assert asyncio.iscoroutine(coroutine)
     coroutine.close()
 
@@ -609,4 +609,4 @@ def test_the_context_can_precede_the_payload() -> None:
         return type(ctx).__name__, type(payload).__name__
 
     payload = Welcome.model_construct()
-    assert context_first.definition.invoke(payload, None, fake_context()) == ("FakeContext", "Welcome")
+    assert context_first._definition.invoke(payload, None, fake_context()) == ("FakeContext", "Welcome")
