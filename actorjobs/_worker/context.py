@@ -24,6 +24,7 @@ from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.retry import override_retry
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
@@ -110,7 +111,7 @@ class ContextBuilder:
             definition=definition,
             retry=definition.retry
             if claim.retry is None
-            else definition.retry.overridden_by(codec.decode(claim.retry)),
+            else override_retry(definition.retry, codec.decode(claim.retry)),
             timeout=definition.timeout if claim.timeout is None else claim.timeout,
             inserted_at=claim.inserted_at,
             is_new=claim.attempt == 1 and claim.replay_of is None,

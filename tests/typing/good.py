@@ -25,6 +25,7 @@ from actorjobs._jobs import (
     current_context,
     job,
 )
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.retry import Custom, Exponential, Fixed, Retry
 from actorjobs._model.run import Envelope, HistoryEntry, Run
 from actorjobs.testing import FakeContext, fake_context
@@ -218,8 +219,8 @@ async def calling() -> None:
     assert_type(fake_context(app=Services()), FakeContext[Services])
     assert_type(current_context(), JobContext[Any])
     assert_type(BuildReport(locale="de", pages=[1]).locale, str)
-    assert_type(send_welcome._definition, Definition)
-    assert_type(BuildReport._definition, Definition)
+    assert_type(get_definition(send_welcome), Definition)
+    assert_type(get_definition(BuildReport), Definition)
     assert_type(export.name, str)
 
 
@@ -300,5 +301,5 @@ async def within_a_handler(ctx: JobContext[Services]) -> None:
 def takes_any(payload_job: Dispatchable[Welcome, Receipt], args_job: ArgsDispatchable[[int, str], str]) -> None: ...
 
 
-takes_any(send_welcome, ArgsDispatchable[[int, str], str](export._definition))
-takes_any(BuildReport.build(), ArgsDispatchable[[int, str], str](export._definition))
+takes_any(send_welcome, ArgsDispatchable[[int, str], str](get_definition(export)))
+takes_any(BuildReport.build(), ArgsDispatchable[[int, str], str](get_definition(export)))

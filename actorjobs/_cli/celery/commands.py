@@ -81,7 +81,7 @@ def migrate(
     app, name = load_celery_app(celery_app)
     from actorjobs.integrations.celery._migration import migrate as migrate_tasks
 
-    module = {} if to is None else {"module": _get_module_name(to)}
+    module: dict[str, Any] = {} if to is None else {"module": _get_module_name(to)}
     migration = migrate_tasks(app, name, with_types=types, **module)
     if to is None:
         typer.echo(migration.source, nl=False)

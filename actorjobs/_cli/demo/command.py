@@ -30,6 +30,7 @@ from actorjobs._cli.demo.traces import TraceExport
 from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, serve
 from actorjobs._cli.manage.runs import print_run
 from actorjobs._cli.output import STYLES, cell, console, print_line, print_table
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED, Settings, load_settings
@@ -131,7 +132,7 @@ def read_signups() -> list[aj.Envelope]:
     rejected: list[tuple[int, str]] = []
     for number, line in enumerate(path.read_bytes().splitlines(), start=1):
         try:
-            signup = Signup.model_validate(welcome.definition.encode_payload(codec.parse(line)))
+            signup = Signup.model_validate(get_definition(welcome).encode_payload(codec.parse(line)))
             envelopes.append(welcome.envelope(signup, idempotency_key=signup.email))
         except aj.PayloadInvalid as error:
             rejected.append((number, str(error)))
