@@ -146,6 +146,16 @@ def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
         return thread.submit(copy_context().run, asyncio.run, work()).result()
 
 
+def unwrap_result(value: Any, error: BaseException | None) -> Any:
+    """Return the value, or raise the error."""
+    try:
+        if error is not None:
+            raise error
+        return value
+    finally:
+        del error  # The traceback refers to this frame, so break the reference cycle.
+
+
 class Canceled(ActorJobsError):
     """An awaited future was canceled, but the task that awaited it was not."""
 

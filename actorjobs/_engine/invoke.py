@@ -31,6 +31,7 @@ from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
 from actorjobs._support.framework_hooks import around_calls, call_with_hooks, thread_hooks
+from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
 
@@ -117,8 +118,8 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
 
 async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
     if isinstance(threads, Executor):
-        return _unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
-    return _unwrap_result(*await anyio.to_thread.run_sync(_capture_result, work, limiter=threads))
+        return unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
+    return unwrap_result(*await anyio.to_thread.run_sync(_capture_result, work, limiter=threads))
 
 
 def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
@@ -143,16 +144,6 @@ def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
                 if ctx in (called, *called.chunk):
                     return frames[:depth][::-1]
     return []
-
-
-def _unwrap_result(value: Any, error: BaseException | None) -> Any:
-    """Return the value, or raise the error."""
-    try:
-        if error is not None:
-            raise error
-        return value
-    finally:
-        del error  # The traceback refers to this frame, so break the reference cycle.
 
 
 def with_middleware(

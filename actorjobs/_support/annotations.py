@@ -35,6 +35,11 @@ def get_annotations(cls: type) -> Mapping[str, Any]:
     return inspect.get_annotations(cls, **options)
 
 
+def get_markers(parameter: inspect.Parameter) -> tuple[Any, ...]:
+    """Return a parameter's default and its `Annotated` metadata."""
+    return (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
+
+
 def resolve_alias(annotation: Any) -> Any:
     """Resolve an alias such as `type Email = Welcome` to its underlying type."""
     while isinstance(annotation, _ALIASES):

@@ -19,6 +19,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from inspect import Parameter, Signature
 from typing import Any, cast
 
+from actorjobs._support.annotations import get_markers
+
 try:
     from fastapi import Depends, FastAPI, HTTPException, Request, Response, params
     from fastapi.exceptions import RequestValidationError
@@ -125,8 +127,7 @@ class Dependencies:
         Returns:
             `True` if FastAPI resolves it.
         """
-        markers = (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
-        return any(isinstance(marker, params.Depends) for marker in markers)
+        return any(isinstance(marker, params.Depends) for marker in get_markers(parameter))
 
     def prepare(self, parameters: Sequence[Parameter], /) -> Supply:
         """Add a route with these dependencies to the private application.

@@ -18,7 +18,7 @@ from actorjobs._jobs.context import ContextInternals, running_context
 from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolve
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._support.annotations import get_signature
-from actorjobs._tasks import run_in_new_loop
+from actorjobs._tasks import run_in_new_loop, unwrap_result
 from actorjobs.errors import InvalidOption, describe
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -198,7 +198,7 @@ def _call_in_scope_sync(supply: Supply, call: Callable[..., Any]) -> Any:
 
     async def wait_for_thread(**values: Any) -> Any:
         ready.set_result(functools.partial(copy_context().run, call, **values))
-        return _unwrap(await asyncio.shield(asyncio.wrap_future(finished)))
+        return unwrap_result(*await asyncio.shield(asyncio.wrap_future(finished)))
 
     async def hold_scope() -> _Outcome:
         try:
@@ -215,11 +215,4 @@ def _call_in_scope_sync(supply: Supply, call: Callable[..., Any]) -> Any:
             finished.set_result((ready.result()() if ready.done() else None, None))
         except BaseException as error:
             finished.set_result((None, error))
-        return _unwrap(scope.result())
-
-
-def _unwrap(outcome: _Outcome) -> Any:
-    value, error = outcome
-    if error is not None:
-        raise error
-    return value
+        return unwrap_result(*scope.result())

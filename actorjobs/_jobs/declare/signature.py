@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.durable.context import DurableContext
-from actorjobs._support.annotations import get_signature, resolve_alias
+from actorjobs._support.annotations import get_markers, get_signature, resolve_alias
 from actorjobs.errors import InvalidOption
 
 HAS_INJECTION: Final = "__actorjobs_inject__"
@@ -138,8 +138,7 @@ def _check_function(function: Any) -> None:
 
 def _check_injection(function: Any, parameters: list[Parameter]) -> None:
     for parameter in parameters:
-        markers = (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
-        if any(type(marker).__name__ in ("Depends", "Security", "Dependant") for marker in markers):
+        if any(type(marker).__name__ in ("Depends", "Security", "Dependant") for marker in get_markers(parameter)):
             raise InvalidOption(
                 f"Parameter {parameter.name!r} is a dependency, but nothing injects it. "
                 "Add @aj.inject(...) below @aj.job, with an injector such as the FastAPI integration's Dependencies()."

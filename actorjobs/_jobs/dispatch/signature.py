@@ -115,13 +115,12 @@ class JobSignature:
     @property
     def hidden_fields(self) -> frozenset[str]:
         """The names of the fields to redact: secrets and fields with `repr=False`."""
-        no_repr = no_repr_fields(self.payload.codec.annotation) | no_repr_fields(self.result.annotation)
-        return self.payload.codec.secret_names | self.result.secret_names | no_repr
+        return _hidden_fields(self.payload.codec) | _hidden_fields(self.result)
 
     @property
     def has_secret_result(self) -> bool:
         """Whether the result type has fields to redact."""
-        return bool(self.result.secret_names or no_repr_fields(self.result.annotation))
+        return bool(_hidden_fields(self.result))
 
     def decode_result(self, json_value: Any) -> Any:
         """Convert a stored result to the result type.
@@ -141,6 +140,10 @@ class JobSignature:
 def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:
     """Return the JSON codec for a handler's return type."""
     return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result, allow_untyped=allow_untyped)
+
+
+def _hidden_fields(codec: TypeCodec) -> frozenset[str]:
+    return codec.secret_names | no_repr_fields(codec.annotation)
 
 
 def _accepts_none(result: TypeCodec) -> bool:
