@@ -92,7 +92,7 @@ class MemoryJournal:
         return done if wait.is_due else wait.entry
 
     async def reject(self, entry: Entry, reason: str) -> bool:
-        self._rejections.append(f" A message for {entry.name} was set aside: {reason}")
+        self._rejections.append(f" A message for {entry.name} was rejected: {reason}")
         return await self.save(entry)
 
     async def poll(self) -> Sequence[str]:

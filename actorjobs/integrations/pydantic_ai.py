@@ -120,7 +120,7 @@ class Durability(durable_exec.BaseDurabilityCapability[Any]):
     def _check_handler(self) -> DurableContext[Any] | None:
         ctx = find_branch_context()
         if ctx is not None and not get_journal(ctx).can_await:
-            get_journal(ctx).gate.refuse(
+            get_journal(ctx).gate.reject(
                 f"Agent {self.name!r} must run on the worker's event loop, but a def handler has started it on another "
                 "loop. Use run_sync(agent.run(...)) from actorjobs.integrations.pydantic_ai."
             )
@@ -195,7 +195,7 @@ async def _perform(name: str, operation: Callable[[DurableContext[Any], str], Aw
     if run.cancellation is not None:  # A new branch would count as compensation, and so would not be canceled.
         raise run.cancellation
     if name in run.running:
-        get_journal(ctx).gate.refuse(
+        get_journal(ctx).gate.reject(
             f"{name!r} is used twice concurrently, which could swap the results when the run resumes. "
             "Await these calls one at a time."
         )
@@ -214,7 +214,7 @@ def _check_replay(name: str) -> None:
     """Reject a recorded result or approval that belongs to another model response."""
     run = _agent_run.get()
     if run is not None and run.has_new_response:
-        get_journal(run.ctx).gate.refuse(
+        get_journal(run.ctx).gate.reject(
             f"{name!r} was recorded for an earlier model response, but the model has been called again, probably "
             "because a deploy renamed its step. Restore the agent's configuration before you retry the run."
         )
@@ -324,7 +324,7 @@ class _Waiter(durable_exec.ExternalEventWaiter):
         async def ask_and_wait(ctx: DurableContext[Any], name: str) -> Any:
             journal = get_journal(ctx)
             if journal.options.definition is not None and journal.options.definition.messages:
-                journal.gate.refuse(
+                journal.gate.reject(
                     f"{name!r} waits for a message with a generated name, but job {ctx.job!r} accepts only declared "
                     "messages. Remove messages=, or run the agent in a child run."
                 )

@@ -200,7 +200,7 @@ async def test_publisher_is_confined_to_its_exchange(node: Node, worker: aj.Runt
             await channel.default_exchange.publish(message, routing_key=WORK_QUEUE)
     await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
     async with aj.Producer(url) as producer:
-        with pytest.raises(aj.BrokerUnavailable, match=r"refused a message.*amq\.default"):
+        with pytest.raises(aj.BrokerUnavailable, match=r"rejected a message.*amq\.default"):
             await producer.dispatch(quick)
     assert len(await worker.runs.list()) == 1
 

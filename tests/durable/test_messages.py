@@ -214,7 +214,7 @@ async def test_wake_up_costs_a_constant_number_of_queries(runtime: aj.Runtime, c
 # --- types ------------------------------------------------------------------------------------------------------------
 
 
-async def test_message_of_wrong_type_is_set_aside(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_message_of_wrong_type_is_rejected(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.dispatch(1, None)
     await runtime.runs.send(run.id, "m", "ten", key="amount")
     await clock.advance(60)

@@ -37,11 +37,11 @@ RECONNECT_TIMEOUT = 5.0
 RECONNECT_POLL_INTERVAL = 0.05
 
 
-class PublishRefused(BrokerUnavailable):
+class PublishRejected(BrokerUnavailable):
     """RabbitMQ has definitely not stored the message."""
 
 
-class QueueNotDeclared(UnknownQueue, PublishRefused):
+class QueueNotDeclared(UnknownQueue, PublishRejected):
     """The queue does not exist in RabbitMQ. It is misspelled or not declared yet."""
 
 
@@ -59,7 +59,7 @@ class ConfirmedPublisher:
 
         Raises:
             QueueNotDeclared: The queue does not exist.
-            PublishRefused: The user lacks permission, or the connection is blocked.
+            PublishRejected: The user lacks permission, or the connection is blocked.
             BrokerUnavailable: The message was not confirmed, but may have been stored.
         """
         # The driver matches a returned message to its publish by ID. If two with the
@@ -72,7 +72,7 @@ class ConfirmedPublisher:
                             channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
                         )
             except ChannelRejected as error:
-                raise PublishRefused(f"RabbitMQ refused a message for {queue}: {one_line(str(error))}") from None
+                raise PublishRejected(f"RabbitMQ rejected a message for {queue}: {one_line(str(error))}") from None
             except BrokerUnavailable as error:
                 if isinstance(error.__cause__, PublishError):
                     raise QueueNotDeclared(
@@ -182,7 +182,7 @@ class JobPublisher:
                 raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
             try:
                 await self._publisher.publish(connection, queue, message.body, self._build_properties(message))
-            except PublishRefused:
+            except PublishRejected:
                 raise
             except BrokerUnavailable as error:
                 unconfirmed = error

@@ -161,7 +161,7 @@ def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> B
     original = message.header.properties
     if isinstance(original, UnreadableProperties):
         return None
-    # RabbitMQ would act on these in the copy: it would expire it, refuse it, or send it
+    # RabbitMQ would act on these in the copy: it would expire it, reject it, or send it
     # to more queues.
     given: Mapping[str, Any] = original.headers or {}
     displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": given.get("CC")}

@@ -48,7 +48,7 @@ class JournalBackend(Protocol):
         ...
 
     async def reject(self, entry: Entry, reason: str) -> bool:
-        """Set aside the message that a wait received, and reset the wait to `entry`."""
+        """Reject the message that a wait received, and reset the wait to `entry`."""
         ...
 
     async def poll(self) -> Sequence[str]:

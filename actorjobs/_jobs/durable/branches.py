@@ -57,9 +57,9 @@ class Branch:
     """The SQLAlchemy connections that were checked out since the last operation."""
 
     def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> NoReturn:
-        """Refuse an effect between steps. See `EffectScope`."""
+        """Reject an effect between steps. See `EffectScope`."""
         form = 'ctx.dispatch("name", job, ...), or move it' if action.startswith("Dispatch") else "a step. Move it"
-        self.gate.refuse(
+        self.gate.reject(
             f"{action} outside of a step would be repeated whenever the run resumes. "
             f'Use {form} into a function that you pass to ctx.step("name", function).'
         )

@@ -195,7 +195,7 @@ class DurableContext(JobContext[C]):
 
     def _expect_await(self, name: str) -> AwaitGuard:
         if not self._journal.can_await:
-            self._journal.gate.refuse(
+            self._journal.gate.reject(
                 f"{name!r} would be skipped, because a def handler cannot await it. "
                 "Call the method that ends in _sync, such as ctx.step_sync() or ctx.sleep_sync()."
             )
@@ -333,7 +333,7 @@ class DurableContext(JobContext[C]):
         elif effect_scope.get() is None:  # A test has passed this context to a handler that is not durable.
             await super().checkpoint(**state)
         else:
-            self._journal.gate.refuse(
+            self._journal.gate.reject(
                 "checkpoint() outside of a step would make the handler skip recorded operations when it resumes. "
                 'Give each item its own step, as in ctx.step(f"load {page}", load, page), or move the whole loop '
                 "with its checkpoints into one step."
@@ -355,7 +355,7 @@ class DurableContext(JobContext[C]):
             path = "/".join(part.partition(".")[2] for part in branch.path.split("/"))
             return Source(branch=f"/{path}", call=journal.calls)
         if journal.gate.loop is not None and not journal.gate.is_finished:
-            journal.gate.refuse(
+            journal.gate.reject(
                 "write_stream() was called in a thread without the handler's context variables, so its step is "
                 "unknown. Start the thread with asyncio.to_thread() or contextvars.copy_context().run()."
             )
@@ -488,7 +488,7 @@ class DurableContext(JobContext[C]):
         """Dispatch a child run from a `def` handler. See `dispatch`."""
         if not isinstance(job, str):
             if effect_scope.get() is None and self._journal.options.definition is not None:
-                self._journal.gate.refuse(
+                self._journal.gate.reject(
                     "A dispatch from a thread of your own would be repeated. Dispatch from the step itself, or give "
                     "the thread the step's context with asyncio.to_thread() or contextvars.copy_context().run()."
                 )
@@ -535,7 +535,7 @@ class DurableContext(JobContext[C]):
 
         A suspended run does not occupy a worker slot, and it survives restarts and
         deploys. A sleep of one second or less does not suspend the run. The first call
-        fixes the time, so changing the argument does not affect runs that are asleep.
+        fixes the time, so changing the argument does not affect runs that are suspended.
 
         Args:
             name: The sleep's identity. It can be repeated within a branch, as in a loop.
@@ -578,7 +578,7 @@ class DurableContext(JobContext[C]):
 
         Send messages with `runtime.runs.send`. Each call receives the oldest message with
         that name that was sent before the timeout, even if it was sent before the call.
-        A message that does not match `kind` is set aside, and the wait continues.
+        A message that does not match `kind` is rejected, and the wait continues.
 
         Args:
             target: A message name, or the `RunHandle` of the run to wait for. If that run
@@ -880,10 +880,10 @@ class BranchGroup:
         """  # noqa: DOC501
         gate = self._journal.gate
         if effect_scope.get() not in (self._parent, None) or not gate.is_open:
-            return await work  # The caller is already a branch, or the operation is about to be refused.
+            return await work  # The caller is already a branch, or the operation is about to be rejected.
         if self._is_closed:
             discard(work)
-            gate.refuse("A task has outlived its ctx.branches() block. Await all tasks inside the block.")
+            gate.reject("A task has outlived its ctx.branches() block. Await all tasks inside the block.")
         task = self._fork.start(work)
         try:
             value, error, _ = await asyncio.shield(task)

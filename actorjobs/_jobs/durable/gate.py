@@ -75,7 +75,7 @@ class Gate:
             raise AttemptCanceled(self.ctx.cancel_reason or CancelReason.SUSPENDED)
         raise asyncio.CancelledError
 
-    def refuse(self, message: str) -> NoReturn:
+    def reject(self, message: str) -> NoReturn:
         """Close the gate with `NotDurable`, and unwind the caller. Thread-safe."""
         self.abort(NotDurable(message))
 

@@ -204,7 +204,7 @@ class Journal:
         try:
             yield
             if self.skipped is not None:
-                self._refuse_skipped()
+                self._reject_skipped()
         except BaseException as error:
             self._on_error(error)
             if gate.fault is None and self._failure is None:
@@ -220,11 +220,11 @@ class Journal:
 
     def _on_error(self, error: BaseException) -> None:
         if isinstance(sole_error(error), Snooze):
-            refusal = NotDurable(
+            rejection = NotDurable(
                 "Snooze outside of a step would resume the handler with the same recorded results forever. "
                 'Raise it inside the step that polls, or use ctx.sleep("name", delay).'
             )
-            self.gate.fail(refusal.with_traceback(error.__traceback__))
+            self.gate.fail(rejection.with_traceback(error.__traceback__))
 
     def conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
         """Return the result of the attempt. See `Supervisor`."""
@@ -387,7 +387,7 @@ class Journal:
         """Return the entry name for the next use of a sleep or wait name."""
         count, previous = self._repeats.get(name, (0, branch))
         if previous is not branch and are_concurrent(previous.path, branch.path):
-            self.gate.refuse(
+            self.gate.reject(
                 f"The name of {name} is used twice in concurrent branches, which could swap their outcomes. "
                 'Include the item in the name, as in f"pause {item.id}", or start each branch with '
                 "`with ctx.scope(item.id):`."
@@ -403,33 +403,33 @@ class Journal:
             gate.check()
             return self._root
         if not isinstance(branch, Branch) or branch.gate is not gate:
-            self._refuse_caller(name, is_in_step=branch is not None)
+            self._reject_caller(name, is_in_step=branch is not None)
         gate.check()
         caller = threading.current_thread() if in_thread else asyncio.current_task()
         if branch.owner is None and in_thread:
             branch.owner = caller
         if branch.owner is not caller or branch.children:
-            self._refuse_caller(name, is_in_step=False)
+            self._reject_caller(name, is_in_step=False)
         if (in_thread or branch.connections) and has_open_transaction(branch.connections, in_thread=in_thread):
-            gate.refuse(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
+            gate.reject(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
         if (handled := sys.exception()) is not None:
             self._handled[id(handled)] = handled
             self.skipped = None  # The error may have discarded it, for example among the arguments of `gather`.
         elif self.skipped is not None:
-            self._refuse_skipped()
+            self._reject_skipped()
         parent = branch.parent
         branch.is_handling_error = handled is not None or (parent is not None and parent.is_handling_error)
         return branch
 
-    def _refuse_skipped(self) -> NoReturn:
-        self.gate.refuse(
+    def _reject_skipped(self) -> NoReturn:
+        self.gate.reject(
             f"{self.skipped!r} was never awaited, so the run would continue without it. "
             "Add `await`, or pass it to `await ctx.gather(...)`."
         )
 
-    def _refuse_caller(self, name: str, *, is_in_step: bool) -> NoReturn:
+    def _reject_caller(self, name: str, *, is_in_step: bool) -> NoReturn:
         if is_in_step:
-            self.gate.refuse(
+            self.gate.reject(
                 f"{name!r} was called inside a step, but steps cannot be nested. Call the enclosing function directly "
                 "from the handler instead of passing it to ctx.step(), or call the inner function without ctx."
             )
@@ -440,7 +440,7 @@ class Journal:
             else "Call the *_sync methods from the handler's thread. For concurrent steps, make the handler async and "
             "use `await ctx.gather(...)`."
         )
-        self.gate.refuse(
+        self.gate.reject(
             f"{name!r} was called in a task of your own, or in a thread, which cannot be resumed. {advice}"
         )
 
@@ -450,7 +450,7 @@ class Journal:
         try:
             yield
         except (asyncio.CancelledError, AttemptCanceled):
-            self.gate.refuse(f"The handler has canceled {name!r}, which cannot be recorded. {TIMEOUT_ADVICE}")
+            self.gate.reject(f"The handler has canceled {name!r}, which cannot be recorded. {TIMEOUT_ADVICE}")
 
     # Entries
 
@@ -466,7 +466,7 @@ class Journal:
             return None
         self._unreached.discard(name)
         if entry.kind != kind:
-            self.gate.refuse(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
+            self.gate.reject(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
         if entry.state == PENDING:
             branch.is_resuming = False
             return None
@@ -481,7 +481,7 @@ class Journal:
         if entry is not None:
             return entry._replace(branch=branch.path, started_at=entry.started_at or self.backend.now())
         if len(self.entries) >= MAX_ENTRIES:
-            self.gate.refuse(
+            self.gate.reject(
                 f"The journal has reached its limit of {MAX_ENTRIES:,} entries. Raise aj.ContinueAsNew(...) to start "
                 "a new journal, or process many items in one step and call ctx.checkpoint() inside it."
             )

@@ -27,7 +27,7 @@ async def borrow_branch(ctx: DurableContext[Any], name: str) -> AsyncGenerator[B
     """Open `ctx.branches()` in a library's task, while the branch's owner awaits it."""
     branch = cast("Branch", effect_scope.get())
     if branch.is_borrowed:
-        branch.gate.refuse(f"{name!r} runs concurrently with other work in its branch. Use `await ctx.gather(...)`.")
+        branch.gate.reject(f"{name!r} runs concurrently with other work in its branch. Use `await ctx.gather(...)`.")
     owner = branch.owner
     is_handling_error = branch.is_handling_error
     has_seen_cancel = branch.has_seen_cancel
@@ -43,7 +43,7 @@ async def borrow_branch(ctx: DurableContext[Any], name: str) -> AsyncGenerator[B
                 raise
             except asyncio.CancelledError:
                 if isinstance(owner, asyncio.Task) and owner.cancelling():
-                    branch.gate.refuse(f"The handler has canceled {name!r}, which cannot be recorded. {TIMEOUT_ADVICE}")
+                    branch.gate.reject(f"The handler has canceled {name!r}, which cannot be recorded. {TIMEOUT_ADVICE}")
                 raise
     except RunCanceled:
         # A library that is already raising another error may discard the cancellation of an abandoned branch.

@@ -29,9 +29,9 @@ _STEPS = ("step", "dispatch", "now")
 _WAITS = ("sleep", "wait_for", "wait_any")
 _TASK_FUNCTIONS = (asyncio.gather, asyncio.ensure_future, asyncio.wait, asyncio.as_completed, asyncio.shield)
 _TIMEOUT_BLOCKS = (asyncio.timeout, asyncio.timeout_at, anyio.fail_after, anyio.move_on_after)
-_USE_GATHER = "runs operations in a separate task, which is refused. Use ctx.gather(*coroutines)."
+_USE_GATHER = "runs operations in a separate task, which is rejected. Use ctx.gather(*coroutines)."
 _USE_TIMEOUT = (
-    "cancels operations, which is refused. Use ctx.options(timeout=...).step(...) or ctx.wait_for(..., timeout=...)."
+    "cancels operations, which is rejected. Use ctx.options(timeout=...).step(...) or ctx.wait_for(..., timeout=...)."
 )
 
 _Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp

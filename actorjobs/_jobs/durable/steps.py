@@ -64,7 +64,7 @@ PERMANENT_ERRORS = (
     *(Fail, PayloadInvalid, InvalidOption, UnknownJob, UnknownQueue),
     *(DuplicateRun, IdempotencyConflict, RunStateConflict),
 )
-"""The errors that are never retried: `Fail`, and the library's own refusals."""
+"""The errors that are never retried: `Fail`, and the library's own rejections."""
 
 _NO_OUTCOME = BranchOutcome()
 _TRY_NUMBERS = count()
@@ -188,7 +188,7 @@ class StepTry:
     def check_running(self, action: str) -> None:
         self.check_canceled()
         if self.is_over:
-            self.journal.gate.refuse(
+            self.journal.gate.reject(
                 f"{action} was called after step {self.step.name!r} had returned. Await it inside the step."
             )
 
@@ -461,13 +461,13 @@ async def _record(current: StepTry) -> Failure | None:
     if error is not None:
         return await _record_error(current, error)
     if current.has_open_transaction or has_open_transaction(current.connections, in_thread=False):
-        gate.refuse(f"A database transaction is open at the end of step {name!r}. {OPEN_TRANSACTION_ADVICE}")
+        gate.reject(f"A database transaction is open at the end of step {name!r}. {OPEN_TRANSACTION_ADVICE}")
     try:
         entry = current.success(value)
     except ResultInvalid as invalid:
         entry = None
         if not await _is_committed(current):
-            gate.refuse(
+            gate.reject(
                 f"Step {name!r} completed, but its result cannot be stored: {invalid} "
                 "Return a JSON value, or annotate the function with a return type that Pydantic can serialize."
             )
@@ -497,7 +497,7 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
     if gate.is_interrupted:  # The error of a try that was cut off is not its outcome.
         gate.stop()
     if current.recorded is not None and has_open_transaction(current.connections, in_thread=False):
-        gate.refuse(
+        gate.reject(
             f"A database transaction is open at the end of step {current.step.name!r}. {OPEN_TRANSACTION_ADVICE}"
         )
     if await _is_committed(current):
@@ -512,7 +512,7 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
             await journal.cancel(current.entry, journal.redact(codec.truncate_error(cause)).message)
             return None
         case ContinueAsNew():
-            gate.refuse(f"ContinueAsNew was raised inside step {current.step.name!r}. Raise it from the handler.")
+            gate.reject(f"ContinueAsNew was raised inside step {current.step.name!r}. Raise it from the handler.")
         case RestartActor() | LeaseLost():
             gate.abort(cause)
         case AttemptCanceled():
@@ -539,7 +539,7 @@ def _outcome(journal: Journal, step: Step, entry: Entry | None) -> Any:
     try:
         return step.returns.decode(entry.result or "null")
     except ResultInvalid as error:
-        journal.gate.refuse(
+        journal.gate.reject(
             f"The recorded result of step {step.name!r} no longer matches its return type: {error} "
             "Make the type accept the old value, or rename the step to run it again."
         )

@@ -82,7 +82,7 @@ async def wait(
             except _Mismatch as mismatch:
                 reason = str(mismatch)
             if is_followed(entry, journal.entries.values()):
-                journal.gate.refuse(
+                journal.gate.reject(
                     f"The message that {name} has received no longer matches its type: {reason} "
                     "Make the type accept the old value."
                 )
@@ -98,7 +98,7 @@ async def _reject(journal: Journal, entry: Entry, reason: str) -> None:
     )
     await journal.call(journal.backend.reject(pending, reason))
     journal.remember(pending)
-    journal.ctx.log.warning("Run %s has set aside a message named %r: %s", journal.ctx.run_id, entry.source, reason)
+    journal.ctx.log.warning("Run %s rejected a message named %r: %s", journal.ctx.run_id, entry.source, reason)
 
 
 async def _complete(
@@ -166,7 +166,7 @@ def _decode(journal: Journal, entry: Entry, sources: Sequence[MessageSource | Ru
                 return Received(source=source.name, value=_decode_message(source, entry.result or "null"))
         elif entry.other_run is not None and source.id == entry.source:
             return Received(source=source, value=_decode_run(journal, source, entry))
-    return journal.gate.refuse(
+    return journal.gate.reject(
         f"{entry.name} was completed by {entry.source!r}, which it no longer waits for. "
         "Keep that message or run among its arguments, or give the wait a new name."
     )
@@ -204,13 +204,13 @@ def _decode_run(journal: Journal, run: RunHandle[Any], entry: Entry) -> Any:
             raise ResultInvalid(failure["message"])
         raise RunFailed(failure["message"], run_id=run_id, state=failure["state"])
     if entry.result is None:
-        journal.gate.refuse(
+        journal.gate.reject(
             f"Run {run_id} has been deleted, so {entry.name} cannot return its result. "
             "Retry or replay this run from the step that dispatched it."
         )
     try:
         return run._decode(codec.decode(entry.result))  # pyright: ignore[reportPrivateUsage]
     except ResultInvalid as error:
-        journal.gate.refuse(
+        journal.gate.reject(
             f"The result of run {run_id} does not match its job's result type: {error} Make the type accept the value."
         )

@@ -267,10 +267,10 @@ def _wake_recipients(
 ) -> list[NextAttempt]:
     """Wake the suspended runs that are waiting for any of these messages."""
     arrived = {(row["recipient_id"], row["name"]) for row in delivered}
-    asleep = {run_id for run_id, _ in arrived if run_id in locked and locked[run_id]["state"] in SUSPENDED_STATES}
-    if not asleep:
+    suspended = {run_id for run_id, _ in arrived if run_id in locked and locked[run_id]["state"] in SUSPENDED_STATES}
+    if not suspended:
         return []
-    awaited = connection.execute(context.dialect.read_latest(_AWAITED_MESSAGES), {"ids": list(asleep)})
+    awaited = connection.execute(context.dialect.read_latest(_AWAITED_MESSAGES), {"ids": list(suspended)})
     return wake(connection, [locked[run_id] for run_id in {run_id for run_id, _ in arrived.intersection(awaited)}], now)
 
 

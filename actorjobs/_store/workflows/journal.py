@@ -219,7 +219,7 @@ class JournalStore(Repository):
 
     @writes
     def reject(self, connection: Connection, fence: Fence, entry: Entry, reason: str) -> bool:
-        """Set aside the message that a wait has received, and reset the wait to `entry`.
+        """Reject the message that a wait has received, and reset the wait to `entry`.
 
         Returns:
             `False` if another attempt owns the run.

@@ -64,11 +64,11 @@ def lock_runs(
 
 def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
     """Make the suspended runs among these locked runs due, and return their attempts."""
-    asleep = [row for row in rows if row["state"] in SUSPENDED_STATES and now < row["available_at"] < BLOCKED_UNTIL]
-    if asleep:
-        due = update(runs).where(among(runs.c.id, [row["id"] for row in asleep]))
+    suspended = [row for row in rows if row["state"] in SUSPENDED_STATES and now < row["available_at"] < BLOCKED_UNTIL]
+    if suspended:
+        due = update(runs).where(among(runs.c.id, [row["id"] for row in suspended]))
         connection.execute(due.values(available_at=now, partition_key="", seq=runs.c.seq + 1))
-    return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in asleep]
+    return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in suspended]
 
 
 def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str]]:

@@ -217,7 +217,7 @@ async def test_a_checkpoint_is_checked() -> None:
     ],
 )
 async def test_an_ambiguous_undeclared_message_is_rejected(sent: object, kind: Any, message: str) -> None:
-    with pytest.raises(aj.ContextMissing, match=f"set aside.*{message}"):
+    with pytest.raises(aj.ContextMissing, match=f"was rejected.*{message}"):
         await fake_context(messages={"payment": [sent]}).wait_for("payment", kind)
 
 
