@@ -23,6 +23,11 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v7.0.0
+        with:
+          python-version: |
+            3.15
+            3.11
       - run: scripts/release
       - name: Check that the tag matches the version
         run: ls "dist/actorjobs-${GITHUB_REF_NAME#v}.tar.gz"
