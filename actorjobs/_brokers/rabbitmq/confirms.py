@@ -181,7 +181,7 @@ class JobPublisher:
                 reason = "RabbitMQ has blocked the connection because it is low on memory or disk space."
                 raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
             try:
-                await self._publisher.publish(connection, queue, message.body, self._build_properties(message))
+                await self._publisher.publish(connection, queue, message.body, build_properties(message, self._user))
             except PublishRefused:
                 raise
             except BrokerUnavailable as error:
@@ -193,17 +193,19 @@ class JobPublisher:
         reason = str(unconfirmed or f"Cannot connect to RabbitMQ. {self._session.health or ''}")
         raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
 
-    def _build_properties(self, message: JobMessage) -> Basic.Properties:
-        headers: Mapping[str, Any] = message.headers
-        return Basic.Properties(
-            message_type=message.job,
-            message_id=message.message_id,
-            priority=message.priority,
-            user_id=self._user,
-            headers=dict(headers),
-            content_type="application/json",
-            delivery_mode=PERSISTENT,
-        )
+
+def build_properties(message: JobMessage, user: str | None) -> Basic.Properties:
+    """Return the AMQP properties with which `user` publishes a job message."""
+    headers: Mapping[str, Any] = message.headers
+    return Basic.Properties(
+        message_type=message.job,
+        message_id=message.message_id,
+        priority=message.priority,
+        user_id=user,
+        headers=dict(headers),
+        content_type="application/json",
+        delivery_mode=PERSISTENT,
+    )
 
 
 def _dispatch_error(reason: str, *, may_be_published: bool) -> BrokerUnavailable:
