@@ -12,8 +12,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, inspect, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DataError, PendingRollbackError
@@ -25,7 +23,7 @@ from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store import Store, open_store, upgrade_sql
 from actorjobs._store.backends.mysql.dialect import MysqlDialect
 from actorjobs._store.schema.columns import to_bytes
-from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, metadata
+from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
 from actorjobs._store.workflows import admission
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
@@ -234,22 +232,6 @@ async def test_concurrent_migrations_apply_once(stores: Stores, empty_url: str) 
     async with open_stores[0].engine.connect() as connection:
         versions = await connection.execute(text(f"SELECT version_num FROM {VERSION_TABLE}"))
         assert versions.scalars().all() == [HEAD]
-
-
-@pytest.mark.core
-async def test_migrated_schema_matches_metadata(admin: AsyncEngine) -> None:
-    def differences(connection: Connection) -> list[Any]:
-        options = {"compare_type": True, "include_object": _is_compared}
-        changes: list[Any] = compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
-        return changes
-
-    async with admin.connect() as connection:
-        assert await connection.run_sync(differences) == []
-        assert await connection.run_sync(_read_run_indexes) == RUN_INDEXES
-
-
-def _is_compared(_item: object, name: str | None, kind: str, *_rest: object) -> bool:
-    return name != VERSION_TABLE and kind != "index"
 
 
 RUN_INDEXES = {

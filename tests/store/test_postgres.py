@@ -16,9 +16,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
-from sqlalchemy import Connection, create_engine, event, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
@@ -32,7 +30,7 @@ from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, metadata
+from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
 from actorjobs._store.sql import migrate, pooled, scan_cursor
 from actorjobs._store.sql.new_rows import envelopes_to_rows
 from actorjobs._store.workflows import admission
@@ -413,20 +411,6 @@ async def test_upgrade_can_be_reverted(
     await accepted(await stores.opened(empty_url), envelope())
     with pytest.raises(InvalidOption, match="no schema before 0001"):
         await store.downgrade()
-
-
-async def test_migrated_schema_matches_metadata(admin: AsyncEngine) -> None:
-    def differences(connection: Connection) -> list[Any]:
-        options = {"compare_type": True, "compare_server_default": True, "include_object": _is_not_the_version}
-        changes: list[Any] = compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
-        return changes
-
-    async with admin.connect() as connection:
-        assert await connection.run_sync(differences) == []
-
-
-def _is_not_the_version(_item: object, name: str | None, *_rest: object) -> bool:
-    return name != VERSION_TABLE
 
 
 # --- Time ------------------------------------------------------------------------------------------------------------

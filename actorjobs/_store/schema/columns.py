@@ -75,7 +75,7 @@ def read_id(value: Any) -> str:
 
 
 class SchemaAdapter:
-    """The column types and DDL options of one database, with portable defaults.
+    """The column types and catalog queries of one database, with portable defaults.
 
     Subclasses import SQLAlchemy's dialects inside their methods, because every adapter
     is loaded in every process.
@@ -83,11 +83,6 @@ class SchemaAdapter:
 
     binds_arrays = False
     """Whether `among` binds one array instead of one parameter per value."""
-    has_partial_indexes = True
-    table_options: tuple[tuple[str, str], ...] = ()
-    """SQLAlchemy's dialect options for every table, without the dialect's prefix."""
-    tuning: tuple[str, ...] = ()
-    """Statements to execute after the tables are created."""
     aware_drivers: tuple[str, ...] = ()
     """Drivers that return aware timestamps, which need no `read_timestamp`."""
     columns_query = ""

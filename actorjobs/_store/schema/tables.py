@@ -1,6 +1,7 @@
 """The store's tables and the SQL fragments that depend on them.
 
-Until the first release, the only migration creates the tables from this module.
+Migrations create the tables, so every change here needs a new migration. See
+docs/dev/compatibility.md.
 
 A run's row holds its dispatch options, current state, and latest result. An attempt's
 row is written once, when the attempt finishes, unless it is a first success. Ordinary
@@ -44,13 +45,6 @@ from actorjobs._store.schema.columns import (
 
 HEAD = "0001"
 """The schema version that this release requires."""
-OLDEST_COMPATIBLE = "0001"
-"""The oldest schema version that `HEAD` is backward compatible with.
-
-Releases that require this version or a later one still work with the schema at `HEAD`.
-This allows rolling deploys, in which the schema is upgraded before the processes. A
-migration may only add to the schema. Anything it replaces is removed one release later.
-"""
 
 VERSION_TABLE = "actorjobs_schema"
 
@@ -694,8 +688,11 @@ identity = Table(
     Column("id", ShortText(36), primary_key=True),
     Column("oldest_compatible", ShortText(16)),
 )
-"""A single row with the database's ID and `OLDEST_COMPATIBLE`.
+"""A single row with the database's ID and the oldest schema version that it supports.
 
 The store uses the ID to verify that an application's transaction is on the same
 database.
+
+Migrations set `oldest_compatible`. Releases that require that version or a later one
+work with the schema, so the schema can be upgraded before the processes.
 """

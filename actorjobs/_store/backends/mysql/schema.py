@@ -1,4 +1,4 @@
-"""Column types and table options of MySQL and MariaDB."""
+"""Column types of MySQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -42,8 +42,6 @@ class _BinaryFromDigits(BINARY):
 
 
 class MysqlSchema(SchemaAdapter):
-    has_partial_indexes = False
-    table_options = (("engine", "InnoDB"), ("charset", "utf8mb4"), ("row_format", "DYNAMIC"))
     # A user sees the columns of every table on which it has any privilege.
     columns_query = """
         SELECT table_name, column_name, IF(column_type = 'datetime', 'datetime(0)', CAST(column_type AS CHAR)),

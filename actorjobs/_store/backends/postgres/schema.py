@@ -1,4 +1,4 @@
-"""Column types and table options of PostgreSQL."""
+"""Column types of PostgreSQL."""
 
 from __future__ import annotations
 
@@ -10,17 +10,6 @@ from sqlalchemy import Dialect
 from sqlalchemy.types import TypeEngine
 
 from actorjobs._store.schema.columns import SchemaAdapter
-
-# lz4 compresses large values several times faster than the default, pglz. It needs
-# PostgreSQL 14, and is a build option.
-_USE_LZ4 = """DO $$ BEGIN
-  IF EXISTS (SELECT FROM pg_settings WHERE name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)) THEN
-    EXECUTE 'ALTER TABLE actorjobs_runs ALTER payload SET COMPRESSION lz4, ALTER result SET COMPRESSION lz4,
-      ALTER checkpoint SET COMPRESSION lz4';
-    EXECUTE 'ALTER TABLE actorjobs_steps ALTER result SET COMPRESSION lz4, ALTER checkpoint SET COMPRESSION lz4';
-    EXECUTE 'ALTER TABLE actorjobs_messages ALTER value SET COMPRESSION lz4';
-  END IF;
-END $$"""
 
 
 def _unchanged(value: datetime) -> datetime:
@@ -35,17 +24,6 @@ def _to_aware(value: datetime) -> datetime:
 class PostgresSchema(SchemaAdapter):
     # Otherwise, each number of parameters would need its own plan.
     binds_arrays = True
-    tuning = (
-        # A run is updated twice. Both updates change its state, which partial indexes
-        # depend on, so neither is a HOT update. Free space at least keeps the new row
-        # version on the same page.
-        "ALTER TABLE actorjobs_runs SET (fillfactor = 70)",
-        # By default, autovacuum waits until 20% of the rows are dead, which is too many
-        # in a table of millions.
-        "ALTER TABLE actorjobs_runs SET (autovacuum_vacuum_scale_factor = 0.05)",
-        "ALTER TABLE actorjobs_attempts SET (autovacuum_vacuum_scale_factor = 0.05)",
-        _USE_LZ4,
-    )
     # Unlike `information_schema`, these catalogs need no privilege on the tables.
     columns_query = """
         SELECT relname::text, attname::text, format_type(atttypid, atttypmod), NOT attnotnull,

@@ -14,3 +14,7 @@ depends_on = None
 
 def upgrade(op: Operations) -> None:
     ${upgrades if upgrades else "pass"}
+
+
+def downgrade(op: Operations) -> None:
+    ${downgrades if downgrades else "pass"}
