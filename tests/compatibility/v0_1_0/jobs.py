@@ -1,0 +1,92 @@
+"""The jobs in the 0.1.0 store. They stand for an application that is not changed during an upgrade."""
+
+from contextlib import nullcontext
+from datetime import UTC, datetime
+
+from pydantic import BaseModel
+
+import actorjobs as aj
+
+CREATED_AT = datetime(2026, 1, 1, tzinfo=UTC)
+DELAY_SECONDS = 600
+
+calls: list[str] = []
+"""The side effects of the handlers in this process."""
+
+
+class Row(BaseModel):
+    number: int
+
+
+@aj.job("echo")
+async def echo(text: str) -> str:
+    calls.append(text)
+    return text
+
+
+@aj.job("append", queue="paused")
+async def append(text: str, suffix: str) -> str:
+    calls.append(text + suffix)
+    return text + suffix
+
+
+@aj.job("flaky", retries=1, retry_delay=DELAY_SECONDS)
+async def flaky(ctx: aj.JobContext, text: str) -> str:
+    if ctx.attempt == 1:
+        raise ConnectionError("The first attempt fails.")
+    calls.append(text)
+    return text
+
+
+@aj.job("stream")
+async def stream(ctx: aj.JobContext[aj.Clock]) -> str:
+    await ctx.write_stream("first")
+    if ctx.attempt == 1:
+        await ctx.checkpoint(page=7)
+        await ctx.app.sleep(DELAY_SECONDS)  # The dump is taken now, as if the worker had been killed.
+    await ctx.write_stream("second")
+    return f"resumed at page {ctx.state['page']}"
+
+
+@aj.job("order", messages={"approval": str})
+async def order(ctx: aj.DurableContext, name: str) -> str:
+    async def record(step: str) -> str:
+        calls.append(f"{step} {name}")
+        return step
+
+    reserved = await ctx.step("reserve", record, "reserved")
+    if name == "sleeping":
+        await ctx.sleep("cool off", DELAY_SECONDS)
+    approver = await ctx.wait_for("approval", str)
+    return f"{reserved}, {await ctx.step('ship', record, 'shipped')}, approved by {approver}"
+
+
+@aj.job("ledger", limits=aj.Ordered(by="account"), retries=1, retry_delay=DELAY_SECONDS)
+async def ledger(ctx: aj.JobContext, account: str, entry: int) -> int:
+    if entry == 1 and ctx.attempt == 1:
+        raise ConnectionError("The later entries wait for this one.")
+    calls.append(f"entry {entry}")
+    return entry
+
+
+@aj.job("insert", queue="paused", chunk=aj.Chunk(3, wait=1))
+async def insert(rows: list[Row]) -> list[int]:
+    calls.append(f"chunk {sorted(row.number for row in rows)}")
+    return [row.number for row in rows]
+
+
+@aj.job("summarize")
+async def summarize(ctx: aj.JobContext) -> list[str]:
+    calls.append("summary")
+    return sorted([run.result async for run in ctx.batch.runs("succeeded")])
+
+
+@aj.job("reindex", queue="paused", unique=aj.Unique())
+async def reindex(document: int) -> int:
+    calls.append(f"reindexed {document}")
+    return document
+
+
+def make_runtime(store: str, clock: aj.Clock) -> aj.Runtime:
+    jobs = [echo, append, flaky, stream, order, ledger, insert, summarize, reindex]
+    return aj.Runtime(store=store, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))

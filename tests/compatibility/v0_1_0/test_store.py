@@ -1,0 +1,115 @@
+"""This release opens, upgrades, and finishes a store that release 0.1.0 wrote."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncGenerator
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+import actorjobs as aj
+from actorjobs._store.sql.migrate import upgrade
+from tests.compatibility.schemas import build_schema, describe_schema
+from tests.compatibility.v0_1_0 import jobs
+from tests.support.waiting import TIMEOUT_SECONDS
+
+STATES = ("scheduled", "queued", "running", "retrying", "succeeded", "dead_lettered", "canceled", "expired")
+RESULTS = {
+    **{state: state for state in STATES},
+    "running": None,  # A worker on a virtual clock never rescues runs.
+    "durable, waiting": "reserved, shipped, approved by grace",
+    "durable, sleeping": "reserved, shipped, approved by ada",
+    "link a": "a",
+    "link b": "ab",
+    "link c": "abc",
+    "member 1": "member 1",
+    "member 2": "member 2",
+    "callback": ["member 1", "member 2"],
+    **{f"{kind} {number}": number for kind in ("ordered", "chunked") for number in (1, 2, 3)},
+    "unique": 7,
+    "tick": "tick",
+}
+REMAINING_CALLS = [
+    *("scheduled", "queued", "retrying", "dead_lettered", "canceled", "expired"),
+    *("shipped waiting", "shipped sleeping", "ab", "abc", "member 2", "summary"),
+    *("entry 1", "entry 2", "entry 3", "chunk [1, 2, 3]", "reindexed 7", "tick"),
+]
+"""The side effects that release 0.1.0 had not yet performed."""
+
+
+@pytest.fixture
+def clock() -> aj.VirtualClock:
+    return aj.VirtualClock(jobs.CREATED_AT + timedelta(minutes=3))
+
+
+@pytest.fixture
+def store_url(tmp_path: Path) -> str:
+    with closing(sqlite3.connect(tmp_path / "store.db")) as connection:
+        connection.executescript(Path(__file__).with_name("store.sql").read_text(encoding="utf-8"))
+    return f"sqlite:///{tmp_path}/store.db"
+
+
+@pytest.fixture
+async def client(store_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    async with jobs.make_runtime(store_url, clock).client() as runtime:
+        yield runtime
+
+
+async def read_cases(runtime: aj.Runtime) -> dict[str, aj.Run]:
+    runs = await runtime.runs.list(limit=100)
+    cases = {run.meta["case"]: run for run in runs}
+    assert len(cases) == len(runs)
+    return cases
+
+
+@pytest.mark.usefixtures("client")
+async def test_upgraded_schema_equals_a_new_schema(store_url: str) -> None:
+    with sa.create_engine(store_url, poolclass=sa.NullPool).connect() as connection:
+        upgraded = set(describe_schema(connection))
+    assert upgraded == await build_schema("sqlite", upgrade)
+
+
+async def test_runs_are_readable(client: aj.Runtime) -> None:
+    cases = await read_cases(client)
+    assert [cases[state].state for state in STATES] == list(STATES)
+    assert [name for name, run in cases.items() if run.corruption] == []
+    assert (cases["succeeded"].tenant, cases["succeeded"].result) == ("acme", "succeeded")
+    [attempt] = await client.runs.attempts(cases["dead_lettered"].id)
+    assert attempt.error is not None
+    assert attempt.error.message == "The first attempt fails."
+
+
+async def test_stored_keys_still_deduplicate(client: aj.Runtime) -> None:
+    cases = await read_cases(client)
+    assert (await jobs.reindex.dispatch(7)).id == cases["unique"].id
+    with aj.tenant("acme"):
+        assert (await jobs.echo.options(idempotency_key="once").dispatch("succeeded")).id == cases["succeeded"].id
+
+
+async def test_runs_finish_without_repeating_work(store_url: str, clock: aj.VirtualClock) -> None:
+    jobs.calls.clear()
+    async with jobs.make_runtime(store_url, clock) as runtime:
+        cases = await read_cases(runtime)
+        await runtime.queues.resume("paused")
+        await runtime.runs.send(cases["durable, waiting"].id, "approval", "grace")
+        for state in ("dead_lettered", "canceled", "expired"):
+            await runtime.runs.retry(cases[state].id)
+        await clock.advance(minutes=15)
+
+        assert {name: run.result for name, run in (await read_cases(runtime)).items()} == RESULTS
+        assert [batch.state for batch in await runtime.batches.list()] == [aj.BatchState.SUCCEEDED]
+    assert sorted(jobs.calls) == sorted(REMAINING_CALLS)
+    assert [call for call in jobs.calls if call.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
+
+
+@pytest.mark.long
+async def test_running_run_resumes_from_its_checkpoint(store_url: str, client: aj.Runtime) -> None:
+    """The run is rescued when the lease of the 0.1.0 worker has expired."""
+    running = (await read_cases(client))["running"]
+    async with jobs.make_runtime(store_url, aj.SystemClock()) as runtime:
+        assert (await runtime.runs.wait(running.id, TIMEOUT_SECONDS)).result == "resumed at page 7"
+        assert [entry.value async for entry in runtime.runs.read_stream(running.id)] == ["first", "second"]
