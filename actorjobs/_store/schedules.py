@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
-from pydantic import ValidationError
+import orjson
 from sqlalchemy import Connection, bindparam, case, delete, func, select, update
 
 from actorjobs._codec import decode, encode
@@ -27,7 +27,14 @@ from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, TickResult, WorkerMetadata
 from actorjobs._store.schema.tables import runs, schedules, workers
-from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row, parse_worker_metadata, row_to_summary, sanitize_row
+from actorjobs._store.sql.rows import (
+    SUMMARY_COLUMNS,
+    Row,
+    parse_envelope,
+    parse_worker_metadata,
+    row_to_summary,
+    sanitize_row,
+)
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows import transitions as changes
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
@@ -477,8 +484,8 @@ def _read_envelope(row: Row) -> Envelope:
     """
     check_decrypted(str(row["envelope"]))
     try:
-        return Envelope.model_validate_json(row["envelope"])
-    except ValidationError:
+        return parse_envelope(orjson.loads(row["envelope"]))
+    except ValueError:
         raise PayloadInvalid(
             "The schedule's envelope is corrupt. Delete the schedule, or restart a worker that declares it."
         ) from None

@@ -467,6 +467,20 @@ def row_to_envelope(row: Row) -> Envelope:
     return Envelope(**values, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
 
 
+def parse_envelope(stored: object) -> Envelope:
+    """Validate the stored envelope of a callback or a schedule.
+
+    Unknown fields are ignored like unknown columns, because the next release may have
+    written them during a rolling upgrade.
+
+    Raises:
+        ValidationError: The envelope is corrupt.
+    """
+    if isinstance(stored, dict):
+        stored = {name: value for name, value in cast("Row", stored).items() if name in Envelope.model_fields}
+    return Envelope.model_validate(stored)
+
+
 MAX_METADATA_BYTES = 16 << 20
 """The size limit for worker metadata, which may list many thousands of schedules."""
 

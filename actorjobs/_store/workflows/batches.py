@@ -57,7 +57,7 @@ from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.new_rows import envelope_to_row, envelopes_to_rows
-from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
+from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, sanitize_row
 from actorjobs._store.workflows.graph import (
     BATCH_SIZE,
     find_dependent_batches,
@@ -579,7 +579,7 @@ def perform_actions(
             resume_batches(connection, [batch_id])
         values: dict[str, Any] = {"finally_at": now} if action == "finally" else {f"{action}_calls": CALLED}
         try:
-            new = [Envelope(**envelope).model_copy(update={"id": new_id()}) for envelope in orjson.loads(calls)]
+            new = [parse_envelope(envelope).model_copy(update={"id": new_id()}) for envelope in orjson.loads(calls)]
             rows = [(envelope, envelope_to_row(envelope)) for envelope in new]
         except (TypeError, ValueError, ActorJobsError):
             values = {"finally_at": now, "canceled_at": now}  # `BatchInfo.corruption` reports the cause.
