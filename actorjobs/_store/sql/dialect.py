@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
@@ -243,6 +243,10 @@ class Dialect(ABC):
     def migrating(self, connection: Connection) -> AbstractContextManager[None]:
         """Hold a lock in the block, so that only one process migrates at a time."""
         return nullcontext()
+
+    def run_ddl(self, connection: Connection, change: Callable[[], None]) -> None:
+        """Call `change`, which alters tables that workers may be using."""
+        change()
 
 
 def json_path(path: Sequence[str]) -> str:

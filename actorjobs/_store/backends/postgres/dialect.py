@@ -34,10 +34,11 @@ from sqlalchemy import (
     text,
 )
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
+from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid
 from actorjobs._store.schema.tables import (
@@ -407,6 +408,9 @@ RETURNING CAST(u.id AS text), l.attempt, l.owner
 # would keep holding it while other clients use the session.
 _LOCK_NAME = """set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '5', false),
   set_config('tcp_keepalives_count', '2', false), pg_advisory_lock_shared(hashtextextended(:name, 0))"""
+DDL_LOCK_SECONDS = 0.5
+DDL_PAUSE_SECONDS = 2.0
+DDL_TRIES = 120
 _LOCK_SCHEMA = text("SELECT pg_advisory_xact_lock(hashtextextended('actorjobs migration', 0))")
 _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 
@@ -608,6 +612,23 @@ class PostgresDialect(Dialect):
         """Take an advisory lock, which is held until the migration commits."""
         connection.execute(_LOCK_SCHEMA)
         yield
+
+    def run_ddl(self, connection: Connection, change: Callable[[], None]) -> None:
+        """Wait only briefly for table locks, and pause between tries.
+
+        Every statement on a table queues behind DDL that is waiting for its lock. One
+        long transaction of the application would otherwise stall all workers.
+        """
+        for attempt in range(1, DDL_TRIES + 1):
+            try:
+                with connection.begin_nested(), self.lock_timeout_scope(connection, DDL_LOCK_SECONDS):
+                    change()
+                return
+            except DBAPIError as error:
+                if attempt == DDL_TRIES or ERRORS.code(error) not in ERRORS.lock_timeout:
+                    raise
+            # Django migrates without an event loop, so the server does the waiting.
+            connection.execute(select(func.pg_sleep(DDL_PAUSE_SECONDS)))
 
     @contextmanager
     def lock_timeout_scope(self, connection: Connection, seconds: float) -> Generator[None]:
