@@ -1,0 +1,48 @@
+"""Build a hypothetical next release: this package with one more migration and one more field."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import actorjobs
+from actorjobs._store.schema.tables import HEAD
+
+NEXT = f"{int(HEAD) + 1:04d}"
+MIGRATION = f'''"""Add a region to runs."""
+
+import sqlalchemy as sa
+
+revision = "{NEXT}"
+down_revision = "{HEAD}"
+
+
+def upgrade(op):
+    op.add_column("actorjobs_runs", sa.Column("region", sa.String(32)))
+    op.create_index("actorjobs_runs_region", "actorjobs_runs", ["region"])
+    op.create_table("actorjobs_regions", sa.Column("name", sa.String(32), primary_key=True))
+
+
+def downgrade(op):
+    op.drop_table("actorjobs_regions")
+    op.drop_column("actorjobs_runs", "region")
+'''
+EDITS = (
+    ("_store/schema/tables.py", f'HEAD = "{HEAD}"', f'HEAD = "{NEXT}"'),
+    ("_store/schema/tables.py", '    Column("has_stream", Flag),', '    Column("region", ShortText(32)),\n{old}'),
+    ("_store/sql/migrate.py", '"""Every migration, oldest first."""', f'REVISIONS += ("{NEXT}",)'),
+    ("_model/run.py", "    v: int = 1\n", '{old}    region: str | None = "eu"\n'),
+)
+"""The path, old text, and new text of each edit."""
+
+
+def build_next_release(directory: Path) -> Path:
+    """Write the package into `directory`, which is returned for use in `PYTHONPATH`."""
+    package = directory / "actorjobs"
+    shutil.copytree(Path(actorjobs.__file__).parent, package)
+    (package / "_store/schema/migrations/versions" / f"{NEXT}_region.py").write_text(MIGRATION, encoding="utf-8")
+    for name, old, new in EDITS:
+        source = (package / name).read_text(encoding="utf-8")
+        assert source.count(old) == 1, f"Expected {old!r} once in {name}. Update EDITS."
+        (package / name).write_text(source.replace(old, new.format(old=old)), encoding="utf-8")
+    return directory
