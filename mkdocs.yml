@@ -122,6 +122,7 @@ nav:
           - docs/production/databases.md
           - docs/production/rabbitmq.md
           - docs/production/deploys.md
+          - docs/production/upgrading.md
           - docs/production/kubernetes.md
           - deploy/README.md
           - docs/production/dead-letters.md

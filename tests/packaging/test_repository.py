@@ -31,6 +31,14 @@ def test_pre_commit_uses_the_locked_ruff() -> None:
     assert revision == f"v{version}"
 
 
+def test_third_party_images_have_a_version_tag() -> None:
+    patterns = ("compose.yaml", "deploy/**/*.yaml", "deploy/Dockerfile", ".github/workflows/*.yml")
+    texts = [path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(pattern)]
+    images = {image for text in texts for image in re.findall(r"(?m)(?:\bimage:|^FROM) (\S+)", text)}
+    untagged = {image for image in images if not re.search(r":(v?\d|\$\{PYTHON\})", image)}
+    assert untagged == {"actorjobs", "actorjobs-example"}  # Users build these two.
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("schema", "pattern"), [("github-workflows", ".github/workflows/*.yml"), ("compose-spec", "compose.yaml")]
