@@ -40,8 +40,8 @@ async def flaky(ctx: aj.JobContext, text: str) -> str:
 
 @aj.job("stream")
 async def stream(ctx: aj.JobContext[aj.Clock]) -> str:
-    await ctx.write_stream("first")
-    if ctx.attempt == 1:
+    if not ctx.state:
+        await ctx.write_stream("first")
         await ctx.checkpoint(page=7)
         await ctx.app.sleep(DELAY_SECONDS)  # The dump is taken now, as if the worker had been killed.
     await ctx.write_stream("second")
