@@ -1,0 +1,1 @@
+"""Inject random faults into actorjobs workers and their servers under a mixed workload."""

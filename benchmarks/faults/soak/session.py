@@ -1,0 +1,173 @@
+"""Alternate between injecting faults and draining, and then collect the evidence."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import aio_pika
+import asyncpg
+
+import actorjobs as aj
+from actorjobs._brokers.rabbitmq import Topology
+from benchmarks.faults.servers import Postgres, RabbitMQ
+from benchmarks.faults.soak.evidence import CREATE_EFFECTS, DIRECTORY_VARIABLE, SELECT_EFFECTS, Effect, Item
+from benchmarks.faults.soak.hosts import Activity, Host, LossyNetwork, start_host
+from benchmarks.faults.soak.injector import Injector, Stalled
+from benchmarks.faults.soak.invariants import History
+from benchmarks.faults.soak.jobs import HOSTS, JOBS, PROBE_QUEUE
+from benchmarks.faults.soak.workload import Workload
+
+FAULTS_PER_ROUND = 100
+"""A drain follows each round, because a later kill could free a stuck run and hide it."""
+DRAIN_TIMEOUT = 300.0
+_STATES = "SELECT id::text, state FROM actorjobs_runs UNION ALL SELECT id::text, state FROM actorjobs_batches"
+_UNFINISHED = f"SELECT * FROM ({_STATES}) AS states WHERE state <> 'succeeded'"
+_POISONED = "SELECT id::text FROM actorjobs_runs WHERE state = 'dead_lettered' AND reason = 'poison'"
+_OUTCOMES = "SELECT outcome, count(*) FROM actorjobs_attempts GROUP BY outcome"
+_DUMPED_TABLES = ("runs", "attempts", "steps", "waits", "messages", "events", "dependencies", "batches", "workers")
+
+
+@dataclass
+class Session:
+    """The servers, hosts and client of one soak test.
+
+    Attributes:
+        errors: The failures of the workers themselves, such as an unexpected exit.
+        drain_seconds: The duration of each drain.
+    """
+
+    directory: Path
+    store_url: str
+    postgres: Postgres
+    rabbitmq: RabbitMQ
+    hosts: Sequence[Host]
+    client: aj.Runtime
+    workload: Workload
+    activity: Activity
+    injector: Injector
+    poisoned: set[str] = field(default_factory=set)
+    errors: list[str] = field(default_factory=list)
+    drain_seconds: list[float] = field(default_factory=list)
+
+    async def run(self, faults: int) -> None:
+        """Inject the faults in rounds, stopping early if a round does not drain."""
+        await self._drain()
+        while not self.errors and (remaining := faults - self.injector.counts.total()):
+            await self._run_round(min(remaining, FAULTS_PER_ROUND))
+            print(f"{self.injector.counts.total()} of {faults} faults injected", flush=True)
+        self.activity.refresh()
+        for host in self.hosts:
+            # A new worker exits if the database is down, and is started again.
+            crashed = filter(self.activity.has_worked, host.unexpected_exits)
+            self.errors += [f"Worker {pid} on {host.name} exited unexpectedly." for pid in crashed]
+
+    async def _run_round(self, faults: int) -> None:
+        stop = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            dispatching = group.create_task(self.workload.run(stop))
+            try:
+                await self.injector.inject(faults)
+            except Stalled as error:
+                self.errors.append(str(error))
+            stop.set()
+            healed_at = time.monotonic()
+            if (await asyncio.wait([dispatching], timeout=DRAIN_TIMEOUT))[1]:
+                self.errors.append("The client's dispatches did not return after the faults had healed.")
+                dispatching.cancel()
+                return
+        await self._drain()
+        self.drain_seconds.append(time.monotonic() - healed_at)
+
+    async def _drain(self) -> None:
+        """Wait until all runs have succeeded, and every worker performs runs and uses RabbitMQ."""
+        deadline = time.monotonic() + DRAIN_TIMEOUT
+        for number in range(HOSTS):
+            await self.workload.probe(number)
+        while (unfinished := await self._query(_UNFINISHED)) or not await self._are_all_consuming():
+            if time.monotonic() > deadline:
+                cause = f"{len(unfinished)} runs or batches are unfinished" if unfinished else "a worker has no consumer"
+                self.errors.append(f"After a drain of {DRAIN_TIMEOUT:.0f} s, {cause}.")
+                return
+            for (run_id,) in await self._query(_POISONED):
+                self.poisoned.add(run_id)
+                with suppress(aj.errors.DuplicateRun):  # A newer run holds the unique key until it finishes.
+                    await self.client.runs.retry(run_id)
+            await asyncio.sleep(0.5)
+
+    async def _are_all_consuming(self) -> bool:
+        topology = Topology(self.client.settings.namespace)
+        async with await aio_pika.connect(self.rabbitmq.url) as connection:
+            channel = await connection.channel()
+            names = [topology.work_queue(PROBE_QUEUE.format(number)) for number in range(HOSTS)]
+            try:
+                queues = [await channel.declare_queue(name, passive=True) for name in names]
+            except aio_pika.exceptions.ChannelNotFoundEntity:
+                return False
+        return all(queue.declaration_result.consumer_count for queue in queues)
+
+    async def read_history(self) -> History:
+        states = dict(await self._query(_STATES))
+        effects = [Effect(Item(*row[:3]), *row[3:]) for row in await self._query(SELECT_EFFECTS)]
+        self.activity.refresh()
+        return History(self.activity.events, effects, states, self.poisoned, self.injector.freezes)
+
+    async def count_outcomes(self) -> dict[str, int]:
+        return dict(await self._query(_OUTCOMES))
+
+    async def dump_tables(self) -> None:
+        """Save the tables that explain a failure, because the database is deleted afterward."""
+        for table in ("soak_effects", "pg_stat_activity", *(f"actorjobs_{name}" for name in _DUMPED_TABLES)):
+            rows = await self._query(f"SELECT row_to_json(rows) FROM {table} AS rows")
+            (self.directory / f"{table}.jsonl").write_text("".join(f"{row}\n" for (row,) in rows), encoding="utf-8")
+        (self.directory / "poisoned.json").write_text(json.dumps(sorted(self.poisoned)), encoding="utf-8")
+
+    async def _query(self, sql: str) -> list[Any]:
+        return await query(self.store_url, sql)
+
+
+async def query(url: str, sql: str) -> list[Any]:
+    connection = await asyncpg.connect(url)
+    try:
+        return [tuple(row) for row in await connection.fetch(sql)]
+    finally:
+        await connection.close()
+
+
+@asynccontextmanager
+async def open_session(directory: Path, *, seed: int, lease: float) -> AsyncGenerator[Session]:
+    """Start private servers, the client, and the hosts."""
+    os.environ[DIRECTORY_VARIABLE] = str(directory)
+    async with AsyncExitStack() as stack:
+        postgres = await stack.enter_async_context(Postgres())
+        rabbitmq = await stack.enter_async_context(RabbitMQ())
+        store_url = await postgres.create_database("soak")
+        await query(store_url, CREATE_EFFECTS)
+        network = await stack.enter_async_context(LossyNetwork())
+        client: aj.Runtime = aj.Runtime(
+            store=await network.route(store_url), broker=await network.route(rabbitmq.url), jobs=list(JOBS.values())
+        )
+        await stack.enter_async_context(client.client())
+        urls = {"ACTORJOBS_STORE_URL": store_url, "ACTORJOBS_BROKER_URL": rabbitmq.url}
+        hosts = [await stack.enter_async_context(start_host(number, directory, urls, lease)) for number in range(HOSTS)]
+        activity = Activity(directory)
+        injector = Injector(
+            hosts=hosts,
+            client_network=network,
+            postgres=postgres,
+            rabbitmq=rabbitmq,
+            activity=activity,
+            lease=lease,
+            random=Random(f"faults {seed}"),
+            log=stack.enter_context((directory / "faults.log").open("w")),
+        )
+        workload = Workload(client, Random(f"workload {seed}"))
+        yield Session(directory, store_url, postgres, rabbitmq, hosts, client, workload, activity, injector)
