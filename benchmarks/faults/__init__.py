@@ -1,0 +1,1 @@
+"""Inject faults into job systems, and check what happens to their jobs."""
