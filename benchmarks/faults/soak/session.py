@@ -94,7 +94,9 @@ class Session:
             await self.workload.probe(number)
         while (unfinished := await self._query(_UNFINISHED)) or not await self._are_all_consuming():
             if time.monotonic() > deadline:
-                cause = f"{len(unfinished)} runs or batches are unfinished" if unfinished else "a worker has no consumer"
+                cause = (
+                    f"{len(unfinished)} runs or batches are unfinished" if unfinished else "a worker has no consumer"
+                )
                 self.errors.append(f"After a drain of {DRAIN_TIMEOUT:.0f} s, {cause}.")
                 return
             for (run_id,) in await self._query(_POISONED):
