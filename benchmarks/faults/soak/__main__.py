@@ -55,7 +55,7 @@ async def report(session: Session, history: History) -> tuple[bool, bool]:
     print(f"Longest drain: {max(session.drain_seconds, default=0):.0f} s")
     print_counts("Faults", {kind: faults[kind] for kind in WEIGHTS} | {"total": faults.total()})
     print_counts("Acknowledged runs", dict(Counter(runs.values()).most_common()) | {"total": len(runs)})
-    print_counts("Recorded attempts", dict(sorted(outcomes.items())))
+    print_counts("Attempts that did not succeed", dict(sorted(outcomes.items())))
     evidence = {"transactional effects": len(history.effects), "handlers interrupted": count_interrupted(history)}
     print_counts("Evidence", evidence)
     for title, results in (("Violations", violations), ("Other findings", findings)):

@@ -138,7 +138,6 @@ JOBS: dict[str, Any] = {
 }
 HOSTS = 5
 QUEUES = {"default": 20, "keyed": 10}
+ALL_QUEUES = QUEUES | {PROBE_QUEUE.format(host): 1 for host in range(HOSTS)}
 
-runtime: aj.Runtime = aj.Runtime(
-    jobs=list(JOBS.values()), queues=QUEUES | {PROBE_QUEUE.format(host): 1 for host in range(HOSTS)}
-)
+runtime: aj.Runtime = aj.Runtime(jobs=list(JOBS.values()), queues=ALL_QUEUES)

@@ -18,12 +18,14 @@ import asyncpg
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
+from actorjobs._store import open_store
+from actorjobs._support.clock import SystemClock
 from benchmarks.faults.servers import Postgres, RabbitMQ
 from benchmarks.faults.soak.evidence import CREATE_EFFECTS, DIRECTORY_VARIABLE, SELECT_EFFECTS, Effect, Item
 from benchmarks.faults.soak.hosts import Activity, Host, LossyNetwork, start_host
 from benchmarks.faults.soak.injector import Injector, Stalled
 from benchmarks.faults.soak.invariants import History
-from benchmarks.faults.soak.jobs import HOSTS, JOBS, PROBE_QUEUE
+from benchmarks.faults.soak.jobs import ALL_QUEUES, HOSTS, JOBS, PROBE_QUEUE
 from benchmarks.faults.soak.workload import Workload
 
 FAULTS_PER_ROUND = 100
@@ -32,7 +34,7 @@ DRAIN_TIMEOUT = 300.0
 _STATES = "SELECT id::text, state FROM actorjobs_runs UNION ALL SELECT id::text, state FROM actorjobs_batches"
 _UNFINISHED = f"SELECT * FROM ({_STATES}) AS states WHERE state <> 'succeeded'"
 _POISONED = "SELECT id::text FROM actorjobs_runs WHERE state = 'dead_lettered' AND reason = 'poison'"
-_OUTCOMES = "SELECT outcome, count(*) FROM actorjobs_attempts GROUP BY outcome"
+_OUTCOMES = "SELECT outcome, count(*) FROM actorjobs_attempts WHERE outcome <> 'succeeded' GROUP BY outcome"
 _DUMPED_TABLES = ("runs", "attempts", "steps", "waits", "messages", "events", "dependencies", "batches", "workers")
 
 
@@ -144,6 +146,15 @@ async def query(url: str, sql: str) -> list[Any]:
         await connection.close()
 
 
+async def create_tables(url: str) -> None:
+    store = await open_store(url, namespace="default", clock=SystemClock())
+    try:
+        await store.open(migrate=True)
+    finally:
+        await store.close()
+    await query(url, CREATE_EFFECTS)
+
+
 @asynccontextmanager
 async def open_session(directory: Path, *, seed: int, lease: float) -> AsyncGenerator[Session]:
     """Start private servers, the client, and the hosts."""
@@ -152,10 +163,13 @@ async def open_session(directory: Path, *, seed: int, lease: float) -> AsyncGene
         postgres = await stack.enter_async_context(Postgres())
         rabbitmq = await stack.enter_async_context(RabbitMQ())
         store_url = await postgres.create_database("soak")
-        await query(store_url, CREATE_EFFECTS)
+        await create_tables(store_url)
         network = await stack.enter_async_context(LossyNetwork())
         client: aj.Runtime = aj.Runtime(
-            store=await network.route(store_url), broker=await network.route(rabbitmq.url), jobs=list(JOBS.values())
+            store=await network.route(store_url),
+            broker=await network.route(rabbitmq.url),
+            jobs=list(JOBS.values()),
+            queues=ALL_QUEUES,
         )
         await stack.enter_async_context(client.client())
         urls = {"ACTORJOBS_STORE_URL": store_url, "ACTORJOBS_BROKER_URL": rabbitmq.url}
