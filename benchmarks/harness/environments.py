@@ -38,6 +38,7 @@ ENVIRONMENTS = {
     "faststream": Environment(("faststream[rabbit]>=0.7.8,<0.8", "aio-pika>=10.2,<11", _UVLOOP)),
     "apscheduler": Environment(("apscheduler>=3.11,<4",)),
     "celery": Environment(("celery>=5.7,<5.8", "kombu>=5.7,<5.8")),
+    "celery-redis": Environment(("celery[redis]>=5.7,<5.8", "kombu>=5.7,<5.8")),
     # celery-batches does not support Celery 5.7.
     "celery-batches": Environment(("celery-batches>=0.11,<0.12", "celery[redis]>=5.6,<5.7", "psycopg[binary]>=3.2,<4")),
     "oban": Environment(("oban>=0.7,<0.8", _UVLOOP), oldest_python=(3, 12)),

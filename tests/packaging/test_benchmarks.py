@@ -314,6 +314,7 @@ def test_presets_cover_stores_and_brokers() -> None:
         "temporal",
         "huey",
         "celery-batches",
+        "celery-redis",
     } - {"actorjobs"} == set(ENVIRONMENTS)
     references = {system.reference for system in all_peers()}
     assert references == {system.name for system in reference_systems()}

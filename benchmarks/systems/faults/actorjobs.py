@@ -1,0 +1,38 @@
+"""Fault adapter for actorjobs on PostgreSQL and RabbitMQ."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+import actorjobs as aj
+from actorjobs._store import open_store
+from actorjobs._support.clock import SystemClock
+from benchmarks.faults import evidence
+from benchmarks.systems.faults import SLOTS, Config, Send
+
+config = Config.current()
+
+
+@aj.job("work")
+async def work(job: str, seconds: float) -> None:
+    await evidence.perform(job, seconds)
+
+
+runtime = aj.Runtime(
+    store=config.database,
+    broker=config.broker,
+    namespace=config.name,
+    jobs=[work],
+    queues={"default": SLOTS},
+    **config.options,
+)
+
+
+@asynccontextmanager
+async def open_sender() -> AsyncGenerator[Send]:
+    store = await open_store(config.database, namespace=config.name, clock=SystemClock())
+    await store.migrate()
+    await store.close()
+    async with runtime.client():
+        yield work.dispatch
