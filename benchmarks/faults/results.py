@@ -114,7 +114,7 @@ TARGETS = (
         _contains_poison,
     ),
     Target(
-        'With `on_lease_loss="continue"`, a long outage cancels and repeats nothing, and waiting runs start within 10 s',
+        'With `on_lease_loss="continue"`, an outage cancels and repeats nothing, and waiting runs start within 10 s',
         "database-long",
         "actorjobs-continue",
         _survives_outage,
