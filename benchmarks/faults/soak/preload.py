@@ -15,6 +15,7 @@ import random
 import socket
 import sys
 import time
+from importlib import import_module
 from itertools import count
 from pathlib import Path
 
@@ -33,6 +34,7 @@ def fork_workers(number: int) -> None:
         sys.exit(f"Expected the host name {name}, got {socket.gethostname()}. Run `python -m benchmarks.faults.soak`.")
     configure_logs(logging.INFO, "text")
     import_drivers(runtime.settings)
+    import_module("sqlalchemy.orm")  # Otherwise, each worker's first transaction would import it.
     gc.freeze()
     options = WorkerOptions(queues=dict.fromkeys([*QUEUES, PROBE_QUEUE.format(number)]))
     with Path(f"{name}.pids").open("a", buffering=1, encoding="ascii") as pids:

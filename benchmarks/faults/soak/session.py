@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 
 import aio_pika
-import asyncpg
+import asyncpg  # type: ignore[import-untyped]
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
