@@ -111,7 +111,7 @@ class _Session:
                 outcome=cell.outcome,
                 error=cell.error,
                 worker_exits=sum(len(worker.exits) for worker in cell.workers.values()),
-                outage_seconds=current.outage_seconds,
+                outage_seconds=cell.outage_seconds,
                 load=round(os.getloadavg()[1], 1),
             )
             for cell in current.cells

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from benchmarks.faults.evidence import POISON, WARMUP, Event
+from benchmarks.faults.evidence import LONG, POISON, WARMUP, Event
 
 LATE_SECONDS = 5.0
 POISON_QUIET_SECONDS = 60.0
@@ -33,6 +33,7 @@ class Execution:
 class Job:
     """The evidence about one dispatched job."""
 
+    name: str
     sent_at: float = 0.0
     returned_at: float | None = None
     """The time at which the dispatch returned or raised."""
@@ -73,7 +74,7 @@ class History:
         if event.kind == "ready":
             self.producer_starts += 1
             return
-        job = self.jobs.setdefault(event.job, Job())
+        job = self.jobs.setdefault(event.job, Job(event.job))
         if event.kind == "send":
             job.sent_at = event.at
         elif event.kind in ("accept", "reject"):
@@ -122,7 +123,7 @@ class Outcome:
     """Canceled or killed at least once."""
     max_interruptions: int
     late: int
-    """The first execution that finished started over `LATE_SECONDS` after the dispatch."""
+    """Short jobs whose first finished execution started over `LATE_SECONDS` after the dispatch."""
     max_delay_seconds: float | None
     resume_seconds: float | None
     """The time until the last long job started again, or `None` unless all did."""
@@ -145,7 +146,9 @@ def analyze(history: History, *, since: float, until: float, long_jobs: Sequence
     jobs = history.healthy
     accepted = [job for job in jobs if job.is_accepted]
     interruptions = [job.count_interruptions(until) for job in jobs]
-    delays = [job.completions[0].started_at - job.sent_at for job in accepted if job.completions]
+    # A long job's delay includes the time before the fault, so only its resume time counts.
+    short = [job for job in accepted if not job.name.startswith(LONG)]
+    delays = [job.completions[0].started_at - job.sent_at for job in short if job.completions]
     first_starts = [job.executions[0].started_at for job in accepted if job.executions and job.sent_at < since]
     return Outcome(
         accepted=len(accepted),

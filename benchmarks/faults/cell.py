@@ -42,6 +42,7 @@ class Cell:
         self.workers: dict[str, Worker] = {}
         self.long_jobs: list[str] = []
         self.outcome: Outcome | None = None
+        self.outage_seconds: float | None = None
         self.error: str | None = None
         self._config = Config(name=f"faults_{os.urandom(4).hex()}", database="", broker="", options=system.options)
         self._python = sys.executable if system.environment is None else str(interpreter_path(system.environment))

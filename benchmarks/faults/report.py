@@ -30,6 +30,7 @@ _WORKER_FAULT: tuple[_Column, ...] = (
     _LATE,
 )
 _OUTAGE: tuple[_Column, ...] = (
+    ("Outage (s)", lambda _, cell: _seconds(cell.outage_seconds)),
     ("Failed dispatches", lambda outcome, _: outcome.failed_dispatches),
     ("Longest dispatch (s)", lambda outcome, _: _seconds(outcome.longest_dispatch_seconds)),
     *_SAFETY,
@@ -102,11 +103,7 @@ def _fault_table(results: Results, fault: str) -> str:
                 for _, read in _COLUMNS[fault]
             ]
             rows.append([system["label"], *values])
-    text = table(["System", *(header for header, _ in _COLUMNS[fault])], rows)
-    outages = {cell.run: cell.outage_seconds for cell in results.cells if cell.fault == fault and cell.outage_seconds}
-    if outages:
-        text += f"\n\nLength of the outage (s): {_join(_seconds(outages[run]) for run in sorted(outages))}."
-    return text
+    return table(["System", *(header for header, _ in _COLUMNS[fault])], rows)
 
 
 def _targets_table(results: Results) -> str:

@@ -36,7 +36,6 @@ class Round:
     servers: Mapping[str, Server]
     starts: asyncio.Semaphore
     """Staggers the startup of cells across all rounds, because it takes most of the CPU time."""
-    outage_seconds: float | None = None
 
     async def each(self, step: Callable[[Cell], Awaitable[object]]) -> None:
         """Run a step in all cells concurrently. A cell in which it fails drops out."""
@@ -141,6 +140,7 @@ async def _outage(current: Round, *, kinds: Sequence[str], downtime: float, rele
 
     async def observe(cell: Cell) -> None:
         available_at = (current.servers[VALKEY] if cell.system.broker == VALKEY else servers[0]).available_at
+        cell.outage_seconds = round(available_at - killed_at, 1)
         await cell.send_jobs(20)
         await _observe(cell, since=available_at, ended_at=available_at)
 
@@ -152,7 +152,6 @@ async def _outage(current: Round, *, kinds: Sequence[str], downtime: float, rele
     async with asyncio.TaskGroup() as group:
         restarting = group.create_task(restart())
         await current.each(dispatch)
-    current.outage_seconds = round(servers[0].available_at - killed_at, 1)
     await current.each(observe)
 
 
@@ -218,7 +217,7 @@ FAULTS = {
     "freeze": Fault(partial(_isolate, frozen=True)),
     "partition": Fault(partial(_isolate, frozen=False)),
     "broker": Fault(partial(_outage, kinds=_BROKERS, downtime=0, release_after=5), _BROKERS),
-    "database": Fault(partial(_outage, kinds=_DATABASE, downtime=3, release_after=15), _DATABASE),
+    "database": Fault(partial(_outage, kinds=_DATABASE, downtime=1, release_after=15), _DATABASE),
     "database-long": Fault(partial(_outage, kinds=_DATABASE, downtime=35, release_after=25), _DATABASE),
     "poison": Fault(_poison),
     "wipe": Fault(_wipe, _BROKERS),
