@@ -19,7 +19,7 @@ from typing import Any
 
 import actorjobs
 from benchmarks.faults.cell import Cell
-from benchmarks.faults.report import render
+from benchmarks.faults.report import PAGE, render, update_page
 from benchmarks.faults.results import TARGETS, Result, Results
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server, ServerError, Valkey
@@ -42,6 +42,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--install", action="store_true", help="install missing peers into .bench/")
     parser.add_argument("--output", type=command.output_file, metavar="FILE", help="save JSON after each fault")
     parser.add_argument("--render", type=command.existing_file, metavar="FILE", help="print saved results and exit")
+    parser.add_argument("--write", action="store_true", help="update the tables in the documentation")
     return parser
 
 
@@ -136,12 +137,18 @@ def _has_failed(results: Results) -> bool:
     )
 
 
+def _publish(results: Results, *, write: bool) -> None:
+    print(render(results))
+    if write:
+        PAGE.write_text(update_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+
+
 def main() -> int:
     parser = _build_parser()
     args = command.parse(parser)
     if args.render is not None:
         try:
-            print(render(Results.load(args.render)))
+            _publish(Results.load(args.render), write=args.write)
         except ValueError as error:
             parser.error(str(error))
         return 0
@@ -158,7 +165,7 @@ def main() -> int:
     session = _Session(systems, parallel=args.parallel, output=args.output)
     print(f"Writing logs and evidence to {session.directory}.", file=sys.stderr)
     asyncio.run(session.run(faults, args.repeat))
-    print(render(session.results))
+    _publish(session.results, write=args.write)
     return int(_has_failed(session.results))
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable
 
 from benchmarks.faults.analysis import Outcome
 from benchmarks.faults.results import TARGETS, Result, Results
+from benchmarks.harness.plan import ROOT
 from benchmarks.reporting.report import table
+
+PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
 
 _Column = tuple[str, Callable[[Outcome, Result], object]]
 
@@ -74,6 +78,17 @@ def render_sections(results: Results) -> dict[str, str]:
     sections["targets"] = _targets_table(results)
     errors = [f"- {cell.fault}, {cell.system}, run {cell.run}: {cell.error}" for cell in results.cells if cell.error]
     return sections | ({"errors": "\n".join(errors)} if errors else {})
+
+
+def update_page(page: str, results: Results) -> str:
+    """Replace the text between each `<!-- table: NAME -->` and the next `<!-- end of table -->`."""
+    sections = render_sections(results)
+    return re.sub(
+        r"(<!-- table: (\S+) -->\n).*?(<!-- end of table -->)",
+        lambda match: f"{match[1]}\n{sections.get(match[2], 'Not measured.')}\n\n{match[3]}",
+        page,
+        flags=re.DOTALL,
+    )
 
 
 def _describe_setup(results: Results) -> str:

@@ -1,4 +1,4 @@
-"""The faults. A round injects one fault into all systems at once, on its own servers."""
+"""The faults. A round injects one fault into all systems concurrently, on its own servers."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from typing import ClassVar, Self
 from urllib.parse import urlsplit
 
 import aio_pika
-import asyncpg
+import asyncpg  # type: ignore[import-untyped]
 
 from benchmarks.harness.plan import ROOT
 from benchmarks.harness.servers import DEFAULT_HOST
