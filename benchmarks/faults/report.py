@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable
 
 from benchmarks.faults.analysis import Outcome
 from benchmarks.faults.results import TARGETS, Result, Results
+from benchmarks.harness.plan import ROOT
 from benchmarks.reporting.report import table
+
+PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
 
 _Column = tuple[str, Callable[[Outcome, Result], object]]
 
@@ -30,6 +34,7 @@ _WORKER_FAULT: tuple[_Column, ...] = (
     _LATE,
 )
 _OUTAGE: tuple[_Column, ...] = (
+    ("Outage (s)", lambda _, cell: _seconds(cell.outage_seconds)),
     ("Failed dispatches", lambda outcome, _: outcome.failed_dispatches),
     ("Longest dispatch (s)", lambda outcome, _: _seconds(outcome.longest_dispatch_seconds)),
     *_SAFETY,
@@ -75,6 +80,17 @@ def render_sections(results: Results) -> dict[str, str]:
     return sections | ({"errors": "\n".join(errors)} if errors else {})
 
 
+def update_page(page: str, results: Results) -> str:
+    """Replace the text between each `<!-- table: NAME -->` and the next `<!-- end of table -->`."""
+    sections = render_sections(results)
+    return re.sub(
+        r"(<!-- table: (\S+) -->\n).*?(<!-- end of table -->)",
+        lambda match: f"{match[1]}\n{sections.get(match[2], 'Not measured.')}\n\n{match[3]}",
+        page,
+        flags=re.DOTALL,
+    )
+
+
 def _describe_setup(results: Results) -> str:
     loads = [cell.load for cell in results.cells] or [0.0]
     servers = ", ".join(f"{name} {version}" for name, version in sorted(results.servers.items()))
@@ -102,11 +118,7 @@ def _fault_table(results: Results, fault: str) -> str:
                 for _, read in _COLUMNS[fault]
             ]
             rows.append([system["label"], *values])
-    text = table(["System", *(header for header, _ in _COLUMNS[fault])], rows)
-    outages = {cell.run: cell.outage_seconds for cell in results.cells if cell.fault == fault and cell.outage_seconds}
-    if outages:
-        text += f"\n\nLength of the outage (s): {_join(_seconds(outages[run]) for run in sorted(outages))}."
-    return text
+    return table(["System", *(header for header, _ in _COLUMNS[fault])], rows)
 
 
 def _targets_table(results: Results) -> str:
