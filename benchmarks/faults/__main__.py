@@ -41,6 +41,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--parallel", type=command.positive_int, default=3, metavar="N", help="concurrent faults")
     parser.add_argument("--install", action="store_true", help="install missing peers into .bench/")
     parser.add_argument("--output", type=command.output_file, metavar="FILE", help="save JSON after each fault")
+    parser.add_argument("--base", type=command.existing_file, metavar="FILE", help="keep the other cells of this file")
     parser.add_argument("--render", type=command.existing_file, metavar="FILE", help="print saved results and exit")
     parser.add_argument("--write", action="store_true", help="update the tables in the documentation")
     return parser
@@ -56,12 +57,15 @@ def _describe(system: System) -> dict[str, Any]:
     }
 
 
-def _new_results(systems: Sequence[System]) -> Results:
+def _describe_commit() -> str:
     describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    return commit or "unknown"
+
+
+def _new_results(systems: Sequence[System]) -> Results:
     return Results(
         started_at=datetime.now(UTC).isoformat(timespec="seconds"),
-        commit=commit or "unknown",
         machine=machine.describe(),
         systems={system.name: _describe(system) for system in systems},
     )
@@ -73,6 +77,7 @@ class _Session:
     def __init__(self, systems: Sequence[System], *, parallel: int, output: Path | None) -> None:
         self.results = _new_results(systems)
         self.directory = DIRECTORY / "faults" / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{os.getpid()}"
+        self._commit = _describe_commit()
         self._systems = systems
         self._output = output
         self._rounds = asyncio.Semaphore(parallel)
@@ -109,6 +114,7 @@ class _Session:
                 fault=fault,
                 system=cell.system.name,
                 run=run,
+                commit=self._commit,
                 outcome=cell.outcome,
                 error=cell.error,
                 worker_exits=sum(len(worker.exits) for worker in cell.workers.values()),
@@ -146,11 +152,12 @@ def _publish(results: Results, *, write: bool) -> None:
 def main() -> int:
     parser = _build_parser()
     args = command.parse(parser)
-    if args.render is not None:
-        try:
-            _publish(Results.load(args.render), write=args.write)
-        except ValueError as error:
-            parser.error(str(error))
+    try:
+        saved = Results.load(path) if (path := args.render or args.base) else None
+    except ValueError as error:
+        parser.error(str(error))
+    if saved is not None and args.render is not None:
+        _publish(saved, write=args.write)
         return 0
     systems = [system for name, system in SYSTEMS.items() if name in args.systems]
     faults = [fault for fault in dict.fromkeys(args.faults) if any(is_applicable(fault, system) for system in systems)]
@@ -163,6 +170,8 @@ def main() -> int:
     except environments.NotInstallable as error:
         parser.error(str(error))
     session = _Session(systems, parallel=args.parallel, output=args.output)
+    if saved is not None:
+        session.results.inherit(saved, faults)
     print(f"Writing logs and evidence to {session.directory}.", file=sys.stderr)
     asyncio.run(session.run(faults, args.repeat))
     _publish(session.results, write=args.write)

@@ -10,6 +10,7 @@ from benchmarks.faults.analysis import Outcome
 from benchmarks.faults.results import TARGETS, Result, Results
 from benchmarks.harness.plan import ROOT
 from benchmarks.reporting.report import table
+from benchmarks.systems import ACTORJOBS
 
 PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
 
@@ -93,6 +94,7 @@ def update_page(page: str, results: Results) -> str:
 
 def _describe_setup(results: Results) -> str:
     loads = [cell.load for cell in results.cells] or [0.0]
+    commits = " and ".join(sorted({cell.commit for cell in results.cells if cell.system.startswith(ACTORJOBS)})) or "-"
     servers = ", ".join(f"{name} {version}" for name, version in sorted(results.servers.items()))
     rows = [
         [
@@ -103,7 +105,7 @@ def _describe_setup(results: Results) -> str:
         for system in results.systems.values()
     ]
     return (
-        f"Measured on {results.started_at[:10]} at commit {results.commit}, with Python {results.machine['python']}, "
+        f"Measured on {results.started_at[:10]} with actorjobs at commit {commits}, Python {results.machine['python']}, "
         f"{servers}.\nThe machine had {results.machine['cores']} cores and a load average of "
         f"{min(loads):.0f} to {max(loads):.0f}.\n\n{table(['System', 'Versions', 'Settings'], rows)}"
     )

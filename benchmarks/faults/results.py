@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.analysis import Outcome
+from benchmarks.systems.faults import SYSTEMS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,6 +19,7 @@ class Result:
     fault: str
     system: str
     run: int
+    commit: str = "unknown"
     outcome: Outcome | None
     error: str | None = None
     worker_exits: int = 0
@@ -32,7 +34,6 @@ class Results:
     """All results, with the details needed to interpret them."""
 
     started_at: str
-    commit: str
     machine: dict[str, Any]
     systems: dict[str, dict[str, Any]]
     """The label, versions, worker command and settings of each system."""
@@ -42,6 +43,13 @@ class Results:
     def select(self, fault: str, system: str) -> list[Result]:
         cells = [cell for cell in self.cells if (cell.fault, cell.system) == (fault, system)]
         return sorted(cells, key=lambda cell: cell.run)
+
+    def inherit(self, earlier: Results, faults: Container[str]) -> None:
+        """Keep the earlier cells, except those of this session's systems under `faults`."""
+        self.cells += [cell for cell in earlier.cells if cell.system not in self.systems or cell.fault not in faults]
+        self.servers = earlier.servers | self.servers
+        systems = earlier.systems | self.systems
+        self.systems = {name: systems[name] for name in SYSTEMS if name in systems}
 
     def save(self, path: Path) -> None:
         temporary = path.with_name(f"{path.name}.new")

@@ -134,7 +134,7 @@ def results_of(fault: str, system: str, *outcomes: Outcome | None, worker_exits:
         for run, outcome in enumerate(outcomes, 1)
     ]
     systems = {system: {"label": system, "versions": {}, "settings": {}}}
-    return Results(started_at="", commit="", machine={"python": "", "cores": 1}, systems=systems, cells=cells)
+    return Results(started_at="", machine={"python": "", "cores": 1}, systems=systems, cells=cells)
 
 
 PASSING = replace(analyze(History(), since=0, until=0), resume_seconds=5.0, poison_crashes=3, max_interruptions=2)
@@ -176,3 +176,12 @@ def test_saved_results_render_each_run(tmp_path: Path) -> None:
     path.write_text("[]")
     with pytest.raises(ValueError, match="Expected a file that --output wrote"):
         Results.load(path)
+
+
+def test_new_results_replace_only_the_cells_that_are_measured_again() -> None:
+    earlier = results_of("kill", "taskiq", PASSING)
+    earlier.cells += results_of("kill", "actorjobs", PASSING).cells + results_of("term", "actorjobs", PASSING).cells
+    results = results_of("kill", "actorjobs")
+    results.inherit(earlier, ["kill"])
+    assert [(cell.fault, cell.system) for cell in results.cells] == [("kill", "taskiq"), ("term", "actorjobs")]
+    assert list(results.systems) == ["actorjobs", "taskiq"]
