@@ -163,6 +163,7 @@ nav:
       - docs/explanation/concepts.md
       - docs/explanation/actor-model.md
       - docs/explanation/delivery.md
+      - docs/explanation/fault-tolerance.md
       - docs/explanation/threat-model.md
       - docs/explanation/comparison.md
       - docs/explanation/status.md

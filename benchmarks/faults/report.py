@@ -105,8 +105,8 @@ def _describe_setup(results: Results) -> str:
         for system in results.systems.values()
     ]
     return (
-        f"Measured on {results.started_at[:10]} with actorjobs at commit {commits}, Python {results.machine['python']}, "
-        f"{servers}.\nThe machine had {results.machine['cores']} cores and a load average of "
+        f"Measured on {results.started_at[:10]} with actorjobs at commit {commits}.\n"
+        f"Versions: Python {results.machine['python']}, {servers}.\nThe machine had {results.machine['cores']} cores and a load average of "
         f"{min(loads):.0f} to {max(loads):.0f}.\n\n{table(['System', 'Versions', 'Settings'], rows)}"
     )
 

@@ -13,9 +13,10 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
-from benchmarks.faults.report import render_sections
+from benchmarks.faults.report import PAGE, render_sections, update_page
 from benchmarks.faults.results import TARGETS, Result, Results
 from benchmarks.faults.scenarios import is_applicable
+from benchmarks.harness.plan import ROOT
 from benchmarks.systems.faults import SYSTEMS
 
 CLEAN = {"lost": 0, "duplicated": 0, "overlapping": 0, "interrupted": 0, "failed_dispatches": 0}
@@ -185,3 +186,10 @@ def test_new_results_replace_only_the_cells_that_are_measured_again() -> None:
     results.inherit(earlier, ["kill"])
     assert [(cell.fault, cell.system) for cell in results.cells] == [("kill", "taskiq"), ("term", "actorjobs")]
     assert list(results.systems) == ["actorjobs", "taskiq"]
+
+
+def test_published_tables_match_the_saved_results() -> None:
+    results = Results.load(ROOT / "benchmarks" / "faults.json")
+    page = PAGE.read_text(encoding="utf-8")
+    assert all(section in page for section in render_sections(results).values())
+    assert update_page(page, results) == page
