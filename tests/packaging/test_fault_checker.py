@@ -13,9 +13,10 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
-from benchmarks.faults.report import render_sections
+from benchmarks.faults.report import PAGE, render_sections, update_page
 from benchmarks.faults.results import TARGETS, Result, Results
 from benchmarks.faults.scenarios import is_applicable
+from benchmarks.harness.plan import ROOT
 from benchmarks.systems.faults import SYSTEMS
 
 CLEAN = {"lost": 0, "duplicated": 0, "overlapping": 0, "interrupted": 0, "failed_dispatches": 0}
@@ -134,7 +135,7 @@ def results_of(fault: str, system: str, *outcomes: Outcome | None, worker_exits:
         for run, outcome in enumerate(outcomes, 1)
     ]
     systems = {system: {"label": system, "versions": {}, "settings": {}}}
-    return Results(started_at="", commit="", machine={"python": "", "cores": 1}, systems=systems, cells=cells)
+    return Results(started_at="", machine={"python": "", "cores": 1}, systems=systems, cells=cells)
 
 
 PASSING = replace(analyze(History(), since=0, until=0), resume_seconds=5.0, poison_crashes=3, max_interruptions=2)
@@ -176,3 +177,19 @@ def test_saved_results_render_each_run(tmp_path: Path) -> None:
     path.write_text("[]")
     with pytest.raises(ValueError, match="Expected a file that --output wrote"):
         Results.load(path)
+
+
+def test_new_results_replace_only_the_cells_that_are_measured_again() -> None:
+    earlier = results_of("kill", "taskiq", PASSING)
+    earlier.cells += results_of("kill", "actorjobs", PASSING).cells + results_of("term", "actorjobs", PASSING).cells
+    results = results_of("kill", "actorjobs")
+    results.inherit(earlier, ["kill"])
+    assert [(cell.fault, cell.system) for cell in results.cells] == [("kill", "taskiq"), ("term", "actorjobs")]
+    assert list(results.systems) == ["actorjobs", "taskiq"]
+
+
+def test_published_tables_match_the_saved_results() -> None:
+    results = Results.load(ROOT / "benchmarks" / "faults.json")
+    page = PAGE.read_text(encoding="utf-8")
+    assert all(section in page for section in render_sections(results).values())
+    assert update_page(page, results) == page
