@@ -18,7 +18,6 @@ from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Supervisor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
-from actorjobs._jobs.options.spec import OnLeaseLoss
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
@@ -165,7 +164,7 @@ class RunningAttempt:
         """The time at which the attempt times out, according to the store's clock."""
         return None if self._timeout is None else self.claim.claimed_at + timedelta(seconds=self._timeout)
 
-    def configure(self, definition: Definition, *, isolated: bool, on_lease_loss: OnLeaseLoss) -> None:
+    def configure(self, definition: Definition, *, isolated: bool, on_lease_loss: str) -> None:
         """Apply the job's timeout and cancellation rules.
 
         A `def` handler in a thread cannot be interrupted, so it has to check for

@@ -26,7 +26,6 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.spec import OnLeaseLoss
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import override_retry, sole_error
@@ -63,7 +62,7 @@ class Executor:
         settle: Callable[[Settlement], asyncio.Future[RunState | None]],
         new_context: ContextFactory,
         isolated_runner: Runner | None,
-        on_lease_loss: OnLeaseLoss,
+        on_lease_loss: str,
     ) -> None:
         """Create an executor.
 
@@ -75,7 +74,7 @@ class Executor:
                 in this process.
             on_lease_loss: The default for jobs that do not set this option.
         """
-        self.on_lease_loss: OnLeaseLoss = on_lease_loss
+        self.on_lease_loss = on_lease_loss
         self._services = services
         self.settle = settle
         self._new_context = new_context

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import select
+import selectors
 import signal
 import subprocess
 import sys
@@ -148,7 +148,9 @@ class Deployment:
         numbers = list(range(self.dispatched, self.dispatched + count)) if dispatch else [None] * count
         self.dispatched += count if dispatch else 0
         print(json.dumps(numbers), file=client.stdin, flush=True)
-        reply = client.stdout.readline() if select.select([client.stdout], [], [], TIMEOUT_SECONDS)[0] else ""
+        with selectors.DefaultSelector() as selector:  # `select()` rejects descriptors above 1,023.
+            selector.register(client.stdout, selectors.EVENT_READ)
+            reply = client.stdout.readline() if selector.select(TIMEOUT_SECONDS) else ""
         self.check(bool(reply), "The client exited or timed out.")
         return float(reply)
 

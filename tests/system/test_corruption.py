@@ -69,6 +69,7 @@ async def nightly() -> None: ...
 
 @aj.job("corruption:wait", queue="orders")
 async def wait(ctx: aj.DurableContext) -> None:
+    await ctx.write_stream("waiting for approval")
     await ctx.wait_for("approval", int)
 
 

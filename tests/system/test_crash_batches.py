@@ -72,7 +72,7 @@ async def test_each_callback_runs_once_when_workers_are_killed(system_store_url:
     seed = choose_seed()
     rng = random.Random(seed)
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(tmp_path)}
-    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # Five random kills must not poison a run.
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # Random kills must not poison a run.
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.part, crash_app.callback])
     async with runtime.client():

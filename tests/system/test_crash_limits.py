@@ -84,7 +84,7 @@ async def test_limits_are_enforced_when_workers_are_killed(system_store_url: str
     effects = tmp_path / "effects"
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
-    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # Five random kills must not poison a run.
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # Random kills must not poison a run.
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.limited], queues={"limited": 10})
     async with runtime.client():

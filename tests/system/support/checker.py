@@ -79,13 +79,13 @@ def find_violations(
         run_effects = effects.get(run_id, {})
         errors += _check_run(runs[run_id], attempts[run_id], run_effects, dispatch)
     errors += [f"{run_id}: performed, but never dispatched" for run_id in effects if run_id not in dispatched]
-    # Random kills can hit a healthy run five times. By then, however, it is a poison candidate, and a process
+    # Random kills can hit a healthy run three times. By then, however, it is a poison candidate, and a process
     # performs only one candidate at a time.
     poison_runs_by_worker = Counter(
         attempt.worker
         for run in runs.values()
         if run.reason == "poison"
-        for attempt in _lost_attempts(attempts[run.id])[-3:]
+        for attempt in _lost_attempts(attempts[run.id])[-1:]
     )
     errors += [
         f"the death of {worker} was attributed to {count} runs"
