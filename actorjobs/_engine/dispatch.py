@@ -182,7 +182,6 @@ class DispatchPipeline:
         while True:
             try:
                 results = await self._insert(envelopes, None)
-                break
             except StoreUnavailable as error:
                 failures += 1
                 may_have_committed |= error.may_have_committed
@@ -191,11 +190,10 @@ class DispatchPipeline:
                 is_unsafe = may_have_committed and not all(map(wait.is_repeatable, shared_views(envelopes)))
                 if remaining <= 0 or is_unsafe or isinstance(error, StorePermissionDenied):
                     raise
-            await clock.sleep(min(DISPATCH_BACKOFF.after(failures, self._services.random.random), remaining))
-        if not may_have_committed:
-            return results
-        ids = {envelope.id for envelope in envelopes}
-        return [replace(result, existing=False) if result.run_id in ids else result for result in results]
+                await clock.sleep(min(DISPATCH_BACKOFF.after(failures, self._services.random.random), remaining))
+            else:
+                ids = {envelope.id for envelope in envelopes} if may_have_committed else set[str]()
+                return [replace(result, existing=False) if result.run_id in ids else result for result in results]
 
     async def _insert(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         if tx is None and len(envelopes) == 1:

@@ -54,7 +54,7 @@ class _Member(RunningAttempt):
         return frozenset() if self.shared is None else self.shared.secrets
 
     def cancel(self, reason: CancelReason) -> None:
-        if self.shared is None or (reason is CancelReason.LOST and self._survives_lease):
+        if self.shared is None or (reason is CancelReason.LOST and self.survives_lease):
             return
         if reason is CancelReason.CANCELED:
             self.shared.wanted.discard(self)
