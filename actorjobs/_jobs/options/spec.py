@@ -338,7 +338,7 @@ class JobOptions(_SharedOptions, total=False):
 
     Unlike a thread, a child process can be killed on timeout or cancellation.
     """
-    on_lease_loss: Annotated[OnLeaseLoss, partial(check_choice, choices=OnLeaseLoss)]
+    on_lease_loss: Annotated[OnLeaseLoss | None, partial(check_choice, choices=OnLeaseLoss)]
     """The handler's behavior when its worker loses the lease.
 
     `"cancel"` cancels the handler. `"continue"` lets it finish, although another worker

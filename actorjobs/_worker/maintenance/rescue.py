@@ -177,7 +177,7 @@ def _find_suspects(claims: Sequence[Claim], worker: WorkerInfo | None) -> set[st
     """Return the IDs of the runs that the loss of their worker counts against.
 
     That is the run that blocked the event loop, or else every run. A draining worker
-    was probably killed by its process manager, which is no fault of its runs.
+    was probably killed by its process manager, so its runs are not suspects.
     """
     if worker is not None and worker.blocking_run_id:
         return {worker.blocking_run_id}

@@ -233,8 +233,8 @@ async def test_failed_sweeps_are_counted(make_runtime: MakeRuntime, monkeypatch:
 
         monkeypatch.setattr(runtime.store.retention, "expire", fails)
         await measured.until(lambda: measured.values("actorjobs.sweeps", *attributes).get(("expiry", "failed"), 0) >= 1)
-        names = {name for name, _ in measured.values("actorjobs.sweeps", *attributes)}
-        assert {"expiry", "retention", "rescue", "reconcile", "poll", "lease guard", "backlog"} <= names
+        names = {"expiry", "retention", "rescue", "reconcile", "poll", "lease guard", "backlog"}
+        await measured.until(lambda: names <= {name for name, _ in measured.values("actorjobs.sweeps", *attributes)})
         assert set(measured.values("actorjobs.sweep.last_duration", attributes[0])) >= {"expiry", "rescue", "backlog"}
 
 
