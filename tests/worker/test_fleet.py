@@ -26,7 +26,6 @@ from actorjobs._store.records import Notification
 from actorjobs._store.sql import pooled
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.lease import LeaseTiming
-from actorjobs._worker import heartbeat
 from actorjobs._worker.worker import Worker
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
@@ -299,7 +298,7 @@ async def test_blocked_loop_renews_its_lease_on_another_connection(
     any_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.1)
-    monkeypatch.setattr(heartbeat, "MAIN_LOOP_SECONDS", 0.1)
+    monkeypatch.setattr(LeaseTiming, "retry_delay", 0.1)
     async with new_runtime(any_url) as runtime:
         lease = get_worker(runtime).lease
         renewed = threading.Semaphore(0)
