@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -188,7 +189,9 @@ def read_segment(row: Row) -> Segment | Exception:
     try:
         check_decrypted(row["value"])
         records, offsets = orjson.loads(row["value"])
-        return Segment(row["seq"], row["last_id"], list(map(Record._make, records)), list(map(Offset._make, offsets)))
+        seq = operator.index(row["seq"])  # SQLite accepts any type in any column.
+        last_id = operator.index(row["last_id"])
+        return Segment(seq, last_id, list(map(Record._make, records)), list(map(Offset._make, offsets)))
     except EncryptionKeyMissing as error:
         return error
     except (TypeError, ValueError):
