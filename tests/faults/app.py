@@ -5,6 +5,7 @@ variables configure the process:
 
 FAULTS_EFFECTS       The directory of the log files.
 FAULTS_CONCURRENCY   The worker's concurrency.
+FAULTS_GRACE         The worker's grace period, in seconds.
 FAULTS_DIE           When to kill the process. `settle:after:3` is after the third settle.
 FAULTS_CLOCK         The offset of the wall clock, in seconds.
 """
@@ -36,11 +37,13 @@ effects = Path(os.environ.get("FAULTS_EFFECTS", "/tmp"))
 
 
 class Work(BaseModel):
-    """Instructions to work for `seconds`, fail `failures` times first, or block the event loop."""
+    """Instructions to work for `seconds`, fail `failures` times first, or misbehave."""
 
     seconds: float = 0.0
     failures: int = 0
     blocks: float = 0.0
+    """Seconds for which to block the event loop."""
+    crashes: bool = False
 
 
 def log_effect(event: str, ctx: aj.JobContext) -> None:
@@ -55,6 +58,8 @@ def log_effect(event: str, ctx: aj.JobContext) -> None:
 async def work(payload: Work, ctx: aj.JobContext) -> str:
     log_effect("start", ctx)
     try:
+        if payload.crashes:
+            os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(payload.blocks)
         deadline = time.monotonic() + payload.seconds
         while (left := deadline - time.monotonic()) > 0:
@@ -69,9 +74,19 @@ async def work(payload: Work, ctx: aj.JobContext) -> str:
     return f"{ctx.run_id}/{ctx.attempt}"
 
 
+@aj.job("faults:uninterruptible", queue="work")
+def uninterruptible(ctx: aj.JobContext) -> None:
+    """Keep working in a thread for as long as the first attempt's process lives."""
+    log_effect("start", ctx)
+    while ctx.attempt == 1:
+        time.sleep(0.02)
+        log_effect("tick", ctx)
+
+
 def make_runtime(**options: Any) -> aj.Runtime:
-    options = {"queues": {"work": int(os.environ.get("FAULTS_CONCURRENCY", "10"))}, "grace": 5} | options
-    return aj.Runtime(jobs=[work], **options)
+    concurrency = int(os.environ.get("FAULTS_CONCURRENCY", "10"))
+    options = {"queues": {"work": concurrency}, "grace": float(os.environ.get("FAULTS_GRACE", "5"))} | options
+    return aj.Runtime(jobs=[work, uninterruptible], **options)
 
 
 AsyncMethod = Callable[..., Awaitable[Any]]

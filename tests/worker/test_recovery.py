@@ -76,6 +76,29 @@ async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, mo
     assert log == [f"{event} {name}" for name in ("earlier", "candidate", "later") for event in ("start", "end")]
 
 
+async def test_backlog_does_not_starve_a_poison_candidate(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._engine.fetcher.CANDIDATE_CHECK_INTERVAL", 0.05)
+
+    @aj.job("recovery:endless")
+    async def endless() -> None:
+        await endless.dispatch()
+
+    runtime = make_runtime(echo, endless, queues={"default": 1})
+    async with runtime.client():
+        await runtime.dispatch_many([endless.envelope() for _ in range(100)])
+        candidate = await echo.dispatch(1)
+        mark = update(runs).where(runs.c.id == candidate.id).values(lost_attempts=2)
+        await runtime.store.workers._context.database.write(lambda connection: connection.execute(mark))
+    async with runtime:
+        await becomes(lambda: has_succeeded(runtime, candidate.id))
+
+
+async def has_succeeded(runtime: aj.Runtime, run_id: str) -> bool:
+    return (await runtime.runs.get(run_id)).state is aj.RunState.SUCCEEDED
+
+
 async def test_runs_of_a_lost_claim_response_are_released_by_the_next_claim(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:

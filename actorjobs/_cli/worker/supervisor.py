@@ -100,7 +100,7 @@ class _Slot:
     started_at: float = 0.0
     restart_at: float = 0.0
     backoff: float = INITIAL_BACKOFF
-    answered_pings: int = 0
+    has_answered: bool = False
     frozen_seconds: float = 0.0
 
     @property
@@ -175,9 +175,10 @@ class _Supervisor:
         """Start the process if it is due, forward signals to it, and reap it on exit."""
         if slot.pid is None:
             if slot.should_run and not self._stop_requests and time.monotonic() >= slot.restart_at:
+                self._parent.pipes[slot.index].ping()  # The process answers this as soon as it has started.
                 slot.pid = self._start(slot.index)
                 slot.signals = 0
-                slot.answered_pings = 0
+                slot.has_answered = False
                 slot.started_at = time.monotonic()
             return
         if self._stop_requests and not slot.signals:
@@ -213,9 +214,9 @@ class _Supervisor:
             if slot.pid is None:
                 continue
             if self._parent.pipes[slot.index].ping():
-                slot.answered_pings += 1
+                slot.has_answered = True
                 slot.frozen_seconds = 0.0
-            elif slot.answered_pings > 1:  # The first ping needs no answer, and a starting process gives none.
+            elif slot.has_answered:  # Importing the application may take any length of time.
                 slot.frozen_seconds += elapsed
             if slot.frozen_seconds >= self._freeze_timeout:
                 logger.error(

@@ -17,7 +17,7 @@ from tests.cli.test_cli import children_of, wait_for
 pytestmark = pytest.mark.long
 
 APP = """
-    import asyncio, atexit, os, tempfile, threading
+    import asyncio, atexit, os, signal, tempfile, threading
     import actorjobs as aj
 
     cwd = os.getcwd()  # pytest imports this too, and has changed directory by the time it exits.
@@ -48,7 +48,13 @@ APP = """
             await asyncio.sleep(0.01)
         return os.getpid()
 
-    runtime = aj.Runtime(jobs=[grow, write], grace=20)
+    @aj.job("supervisor:freeze", queue="work")
+    async def freeze(ctx: aj.JobContext) -> None:
+        record_pid("freezes")
+        if ctx.attempt <= 2:
+            os.kill(os.getpid(), signal.SIGSTOP)
+
+    runtime = aj.Runtime(jobs=[freeze, grow, write], grace=20)
 """
 
 
@@ -115,6 +121,20 @@ def test_worker_that_exits_on_its_own_is_replaced(shell: Shell, cli: Cli) -> Non
     output, _ = parent.communicate(timeout=300)
     assert parent.returncode == 0, output
     assert "died (status 0)" in output
+
+
+def test_frozen_worker_is_killed_and_its_run_is_performed_again(shell: Shell, cli: Cli) -> None:
+    write_app(shell)
+    parent = shell.start("worker", "--processes", "2", "--freeze-timeout", "5")
+    wait_for(lambda: len(children_of(parent.pid)) == 2)
+    run_id = cli.json("dispatch", "supervisor:freeze", "{}")["id"]
+    wait_for(lambda: cli.json("runs", "show", run_id)["run"]["state"] == "succeeded")
+    *frozen, last = read_pids(shell, "freezes")
+    assert len(frozen) == 2
+    assert {*frozen, last} & {*children_of(parent.pid)} == {last}
+    parent.send_signal(signal.SIGTERM)
+    output, _ = parent.communicate(timeout=300)
+    assert "has been frozen for 5 s; killing it" in output
 
 
 def test_rejects_a_memory_limit_below_the_import_size(shell: Shell) -> None:
