@@ -103,7 +103,8 @@ class Worker:
             start_task(force_stop.wait()),
         ]
         try:
-            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+            # The real timeout applies if a test closes the runtime and no longer advances its virtual clock.
+            await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
             timer.cancel()
             for waiter in waiters:

@@ -66,6 +66,21 @@ async def test_handler_that_hangs_is_awaited_only_once(sqlite_url: str, monkeypa
         assert (await handle.run()).errors[0].name == "AttemptTimedOut"
 
 
+async def test_closing_cancels_a_handler_without_advancing_the_clock(sqlite_url: str) -> None:
+    started = asyncio.Event()
+
+    @aj.job("harness:endless")
+    async def endless() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async with JobHarness(endless, store=sqlite_url, namespace="closing", grace=0):
+        handle = await endless.dispatch()
+        await started.wait()
+    async with aj.Runtime(store=sqlite_url, namespace="closing").client() as client:
+        assert [attempt.outcome for attempt in await client.runs.attempts(handle.id)] == [aj.Outcome.INTERRUPTED]
+
+
 async def test_dispatch_in_a_rollback_fixture_is_reported(postgres_url: str) -> None:
     async with (
         JobHarness(echo, store=postgres_url) as harness,

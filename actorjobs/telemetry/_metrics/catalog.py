@@ -170,7 +170,7 @@ LEASES_LOST = _counter(
     "actorjobs.leases.lost", "{run}", "Number of attempts whose worker died or lost its lease", *_JOB
 )
 DEDUPLICATED = _counter(
-    "actorjobs.enqueue.deduplicated", "{run}", "Number of dispatches that returned an existing run", *_JOB
+    "actorjobs.dispatch.deduplicated", "{run}", "Number of dispatches that returned an existing run", *_JOB
 )
 STALE_SETTLES = _counter(
     "actorjobs.settles.stale",

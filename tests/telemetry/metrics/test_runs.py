@@ -204,7 +204,7 @@ async def test_deduplicated_dispatches_are_counted(make_runtime: MakeRuntime, me
     async with make_runtime(work).client():
         for _ in range(3):
             await work.options(idempotency_key="one").dispatch(Work())
-    assert measured.values("actorjobs.enqueue.deduplicated", QUEUE, JOB) == {("work", "test:work"): 2}
+    assert measured.values("actorjobs.dispatch.deduplicated", QUEUE, JOB) == {("work", "test:work"): 2}
     assert measured.total("messaging.client.sent.messages") == 1
     assert measured.total("messaging.client.operation.duration") == 3
 
