@@ -1,7 +1,8 @@
 """Inject faults into actorjobs and its peers, and count the jobs that are lost, repeated or delayed.
 
 Starts private servers, and requires root on Debian. Exits with status 1 if a cell could
-not be measured, or if actorjobs loses a job or misses a target.
+not be measured, or if actorjobs loses a job, misses a target, or overlaps two executions
+of a job (except in the freeze scenario, or with on_lease_loss="continue").
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 import actorjobs
 from benchmarks.faults.cell import Cell
 from benchmarks.faults.report import PAGE, render, update_page
-from benchmarks.faults.results import TARGETS, Result, Results
+from benchmarks.faults.results import Result, Results, has_failed
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server, ServerError, Valkey
 from benchmarks.harness import command, environments
@@ -137,12 +138,6 @@ def _check_environments(systems: Sequence[System], *, install: bool) -> None:
             raise environments.NotInstallable(f"{name}: {reason}")
 
 
-def _has_failed(results: Results) -> bool:
-    return any(target.holds(results) is False for target in TARGETS) or any(
-        cell.outcome is None or (cell.system.startswith(ACTORJOBS) and cell.outcome.lost > 0) for cell in results.cells
-    )
-
-
 def _publish(results: Results, *, write: bool) -> None:
     print(render(results))
     if write:
@@ -175,7 +170,7 @@ def main() -> int:
     print(f"Writing logs and evidence to {session.directory}.", file=sys.stderr)
     asyncio.run(session.run(faults, args.repeat))
     _publish(session.results, write=args.write)
-    return int(_has_failed(session.results))
+    return int(has_failed(session.results))
 
 
 if __name__ == "__main__":

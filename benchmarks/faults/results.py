@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.analysis import Outcome
+from benchmarks.systems import ACTORJOBS
 from benchmarks.systems.faults import SYSTEMS
 
 
@@ -105,7 +106,9 @@ def _contains_poison(outcome: Outcome, cell: Result) -> bool:
 
 
 def _survives_outage(outcome: Outcome, _: Result) -> bool:
-    return outcome.interrupted == outcome.duplicated == 0 and (outcome.latest_start_seconds or 0) <= 10
+    # The scenario always leaves jobs waiting, so `None` means that their start was not measured.
+    starts_quickly = outcome.latest_start_seconds is not None and outcome.latest_start_seconds <= 10
+    return starts_quickly and outcome.interrupted == outcome.duplicated == 0
 
 
 def _accepts_once(outcome: Outcome, _: Result) -> bool:
@@ -134,3 +137,18 @@ TARGETS = (
         _accepts_once,
     ),
 )
+
+
+def has_failed(results: Results) -> bool:
+    """Return whether a cell was not measured, or actorjobs broke a guarantee or missed a target."""
+    return any(map(_is_failure, results.cells)) or any(target.holds(results) is False for target in TARGETS)
+
+
+def _is_failure(cell: Result) -> bool:
+    if cell.outcome is None:
+        return True
+    if not cell.system.startswith(ACTORJOBS):
+        return False
+    # A frozen worker cannot cancel its handlers in time, and "continue" opts out of canceling them.
+    may_overlap = cell.fault == "freeze" or SYSTEMS[cell.system].options.get("on_lease_loss") == "continue"
+    return cell.outcome.lost > 0 or (cell.outcome.overlapping > 0 and not may_overlap)

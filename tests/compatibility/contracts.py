@@ -10,16 +10,19 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import typer
 import yaml
 
 import actorjobs as aj
-from actorjobs._brokers.job_message import JobMessage
+from actorjobs._brokers.job_message import _OPTION_FIELDS, JobMessage
 from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._brokers.rabbitmq.confirms import build_properties
+from actorjobs._cli.app import app
 from actorjobs._store.sql.migrate import MIGRATIONS
 from actorjobs.telemetry._metrics.catalog import METRICS
 from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
 from actorjobs.web._api.openapi import build_document
+from tests.compatibility.command_line import describe_command
 from tests.compatibility.public_api import Package
 
 ROOT = Path(__file__).parents[2]
@@ -39,6 +42,10 @@ async def welcome(email: str) -> None: ...
 
 def render_public_api() -> str:
     return _to_lines(Package(ROOT / "actorjobs").describe())
+
+
+def render_cli() -> str:
+    return _to_lines(describe_command("actorjobs", typer.main.get_command(app)))
 
 
 def render_messages() -> str:
@@ -61,6 +68,7 @@ def render_messages() -> str:
         {
             "asyncapi": _without_prose(specification),
             "job messages": {name: _publish(job.envelope("ada@example.org")) for name, job in examples.items()},
+            "options": sorted(_OPTION_FIELDS),
             "topology": [f"{type(item).__name__} {json.dumps(asdict(item), sort_keys=True)}" for item in resources],
         }
     )
@@ -112,6 +120,7 @@ def _to_json(document: Any) -> str:
 
 
 CONTRACTS: dict[str, Callable[[], str]] = {
+    "cli.txt": render_cli,
     "messages.json": render_messages,
     "metrics.txt": render_metrics,
     "migrations.txt": render_migrations,

@@ -14,7 +14,7 @@ from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
 from benchmarks.faults.report import PAGE, render_sections, update_page
-from benchmarks.faults.results import TARGETS, Result, Results
+from benchmarks.faults.results import TARGETS, Result, Results, has_failed
 from benchmarks.faults.scenarios import is_applicable
 from benchmarks.harness.plan import ROOT
 from benchmarks.systems.faults import SYSTEMS
@@ -138,7 +138,13 @@ def results_of(fault: str, system: str, *outcomes: Outcome | None, worker_exits:
     return Results(started_at="", machine={"python": "", "cores": 1}, systems=systems, cells=cells)
 
 
-PASSING = replace(analyze(History(), since=0, until=0), resume_seconds=5.0, poison_crashes=3, max_interruptions=2)
+PASSING = replace(
+    analyze(History(), since=0, until=0),
+    resume_seconds=5.0,
+    latest_start_seconds=10.0,
+    poison_crashes=3,
+    max_interruptions=2,
+)
 
 
 @pytest.mark.parametrize(
@@ -152,6 +158,7 @@ PASSING = replace(analyze(History(), since=0, until=0), resume_seconds=5.0, pois
         ("poison", {"is_poison_active": True}),
         ("database-long", {"interrupted": 1}),
         ("database-long", {"latest_start_seconds": 11.0}),
+        ("database-long", {"latest_start_seconds": None}),
         ("database", {"failed_dispatches": 1}),
         ("database", {"duplicated": 1}),
     ],
@@ -168,6 +175,31 @@ def test_target_holds_only_if_every_run_meets_it(fault: str, miss: dict[str, Any
 def test_poison_target_limits_worker_exits() -> None:
     [target] = [target for target in TARGETS if target.fault == "poison"]
     assert target.holds(results_of("poison", target.system, PASSING, worker_exits=4)) is False
+
+
+@pytest.mark.parametrize(
+    ("fault", "system", "defect", "is_failure"),
+    [
+        ("kill", "actorjobs", {}, False),
+        ("kill", "actorjobs", {"overlapping": 1}, True),
+        ("partition", "actorjobs", {"overlapping": 1}, True),
+        ("partition", "actorjobs-lease", {"overlapping": 1}, True),
+        ("database-long", "actorjobs-wait", {"overlapping": 1}, True),
+        ("partition", "actorjobs-continue", {"overlapping": 1}, False),
+        ("freeze", "actorjobs", {"overlapping": 1}, False),
+        ("freeze", "actorjobs", {"lost": 1}, True),
+        ("database-long", "actorjobs-continue", {"latest_start_seconds": None}, True),
+        ("partition", "taskiq", {"overlapping": 1, "lost": 1}, False),
+    ],
+)
+def test_checker_fails_only_for_a_broken_guarantee(
+    fault: str, system: str, defect: dict[str, Any], is_failure: bool
+) -> None:
+    assert has_failed(results_of(fault, system, PASSING, replace(PASSING, **defect))) is is_failure
+
+
+def test_checker_fails_if_a_cell_was_not_measured() -> None:
+    assert has_failed(results_of("kill", "taskiq", None))
 
 
 def test_saved_results_render_each_run(tmp_path: Path) -> None:

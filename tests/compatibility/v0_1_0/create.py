@@ -1,4 +1,4 @@
-"""The script that created `store.sql` with release 0.1.0.
+"""The script that created `store.sql` and `messages.json` with release 0.1.0.
 
     python -m tests.compatibility.v0_1_0.create
 
@@ -6,6 +6,7 @@ Each run has a `case` in its metadata, by which the test finds it.
 """
 
 import asyncio
+import json
 import sqlite3
 import sys
 import tempfile
@@ -14,6 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
+from actorjobs._brokers.job_message import JobMessage
+from actorjobs._brokers.rabbitmq.confirms import build_properties
+from actorjobs._model import tracestate
 from tests.compatibility.v0_1_0 import jobs
 from tests.compatibility.v0_1_0.jobs import DELAY_SECONDS, append, echo, flaky, insert, ledger, order, reindex, stream
 
@@ -47,7 +51,8 @@ async def dispatch_features(runtime: aj.Runtime) -> None:
     for number in (1, 2, 3):
         await case(f"ordered {number}", ledger).dispatch("cash", number)
         await case(f"chunked {number}", insert).dispatch(jobs.Row(number=number))
-    await case("unique", reindex).dispatch(7)
+    for name, rule in jobs.UNIQUE_RULES.items():
+        await case(name, reindex, unique=rule).dispatch(7)
     await runtime.schedules.put(aj.Schedule("report", job=case("tick", echo).envelope("tick"), cron="15 0 * * *"))
 
 
@@ -73,9 +78,38 @@ async def create(path: Path) -> str:
     return text
 
 
+def create_messages() -> dict[str, Any]:
+    """Return messages that use every header and option, each with the envelope that it was built from."""
+    export = jobs.Export.build(locale="fr")
+    unique = aj.Unique(["number"], while_="queued", on_conflict="replace", max_wait=60)
+    retry = aj.Retry(attempts=3, backoff=aj.Exponential())
+    examples = {
+        "defaults": jobs.Export,
+        "delayed": export.options(delay=1.5, expires_in=60, priority=0, tenant="acme", unique=unique),
+        "scheduled": export.options(run_at=jobs.CREATED_AT, idempotency_key="a", key_expires_in=9, on_failed_key="new"),
+        "with options": export.options(retry=retry, timeout=5, retention=600, tags=["new"], meta={"source": "form"}),
+    }
+    trace = {
+        "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        "tracestate": tracestate.with_member("vendor=value", tracestate.Member("link")),
+        "baggage": "plan=free",
+    }
+    messages = {}
+    for name, job in examples.items():
+        envelope = job.envelope(jobs.Row(number=1)).model_copy(update=trace)
+        message = JobMessage.from_envelope(envelope, now=jobs.CREATED_AT)
+        messages[name] = {
+            "properties": {key: value for key, value in build_properties(message, "shop") if value not in (None, "")},
+            "body": message.body.decode(),
+            "envelope": envelope.model_dump(mode="json", exclude={"script"}),
+        }
+    return messages
+
+
 if __name__ == "__main__":
     if aj.__version__ != "0.1.0":
         sys.exit(f"Expected actorjobs 0.1.0, got {aj.__version__}. Create a new directory for this release instead.")
     with tempfile.TemporaryDirectory() as directory:
         text = asyncio.run(create(Path(directory) / "store.db"))
     Path(__file__).with_name("store.sql").write_text(text, encoding="utf-8")
+    Path(__file__).with_name("messages.json").write_text(json.dumps(create_messages(), indent=1) + "\n", "utf-8")

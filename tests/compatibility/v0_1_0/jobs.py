@@ -1,4 +1,4 @@
-"""The jobs in the 0.1.0 store. They stand for an application that is not changed during an upgrade."""
+"""The jobs in the 0.1.0 store and messages. They stand for an application that is not changed during an upgrade."""
 
 from contextlib import nullcontext
 from datetime import UTC, datetime
@@ -9,6 +9,12 @@ import actorjobs as aj
 
 CREATED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 DELAY_SECONDS = 600
+UNIQUE_RULES = {
+    "unique while active": aj.Unique(),
+    "unique while queued": aj.Unique(["document"], while_="queued"),
+    "unique per period": aj.Unique(period=3600),
+}
+"""Each kind of rule stores its key in another format."""
 
 calls: list[str] = []
 """The side effects of the handlers in this process."""
@@ -81,10 +87,18 @@ async def summarize(ctx: aj.JobContext) -> list[str]:
     return sorted([run.result async for run in ctx.batch.runs("succeeded")])
 
 
-@aj.job("reindex", queue="paused", unique=aj.Unique())
+@aj.job("reindex", queue="paused")
 async def reindex(document: int) -> int:
     calls.append(f"reindexed {document}")
     return document
+
+
+class Export(aj.Job[Row, None]):
+    name = "export"
+    version = 2
+    locale: str = "en"
+
+    async def perform(self, payload: Row, ctx: aj.JobContext) -> None: ...
 
 
 def make_runtime(store: str, clock: aj.Clock) -> aj.Runtime:

@@ -30,13 +30,14 @@ RESULTS = {
     "member 2": "member 2",
     "callback": ["member 1", "member 2"],
     **{f"{kind} {number}": number for kind in ("ordered", "chunked") for number in (1, 2, 3)},
-    "unique": 7,
+    **dict.fromkeys(jobs.UNIQUE_RULES, 7),
     "tick": "tick",
 }
 REMAINING_CALLS = [
     *("scheduled", "queued", "retrying", "dead_lettered", "canceled", "expired"),
     *("shipped waiting", "shipped sleeping", "ab", "abc", "member 2", "summary"),
-    *("entry 1", "entry 2", "entry 3", "chunk [1, 2, 3]", "reindexed 7", "tick"),
+    *("entry 1", "entry 2", "entry 3", "chunk [1, 2, 3]", "tick"),
+    *("reindexed 7" for _ in jobs.UNIQUE_RULES),
 ]
 """The side effects that release 0.1.0 had not yet performed."""
 
@@ -85,7 +86,8 @@ async def test_runs_are_readable(client: aj.Runtime) -> None:
 
 async def test_stored_keys_still_deduplicate(client: aj.Runtime) -> None:
     cases = await read_cases(client)
-    assert (await jobs.reindex.dispatch(7)).id == cases["unique"].id
+    for name, rule in jobs.UNIQUE_RULES.items():
+        assert (await jobs.reindex.options(unique=rule).dispatch(7)).id == cases[name].id, name
     with aj.tenant("acme"):
         assert (await jobs.echo.options(idempotency_key="once").dispatch("succeeded")).id == cases["succeeded"].id
 
