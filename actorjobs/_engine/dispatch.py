@@ -17,7 +17,7 @@ from actorjobs._jobs.envelope_validation import check_payload_size, validate_env
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
-from actorjobs._model.run import Accepted, Envelope, new_traceparent, with_inherited_trace
+from actorjobs._model.run import Accepted, Envelope, has_exclusive_key, new_traceparent, with_inherited_trace
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.sql.database import Atomic
 from actorjobs._tasks import start_task
@@ -37,12 +37,16 @@ class DispatchWait:
     retention: float
     """The shortest retention of a finished run that does not set its own."""
 
-    def is_repeatable(self, envelope: Envelope) -> bool:
-        """Return whether a second insert is certain to find the run of the first.
+    def is_repeatable(self, envelopes: Sequence[Envelope]) -> bool:
+        """Return whether a second insert is certain to find the runs of the first.
 
-        A dispatch that replaces a run leaves no trace of its own run ID, and retention
-        may delete a run that has already finished.
+        An envelope leaves no trace of its run ID if it replaces a run or duplicates
+        another envelope. Retention may delete a run that has already finished.
         """
+        views = shared_views(envelopes)
+        return all(map(self._is_traceable, views)) and (len(envelopes) == 1 or not any(map(has_exclusive_key, views)))
+
+    def _is_traceable(self, envelope: Envelope) -> bool:
         retention = self.retention if envelope.retention is None else envelope.retention
         return retention > self.timeout and (envelope.unique or {}).get("on_conflict") != "replace"
 
@@ -187,10 +191,12 @@ class DispatchPipeline:
                 may_have_committed |= error.may_have_committed
                 error.may_have_committed = may_have_committed
                 remaining = deadline - clock.monotonic()
-                is_unsafe = may_have_committed and not all(map(wait.is_repeatable, shared_views(envelopes)))
+                is_unsafe = may_have_committed and not wait.is_repeatable(envelopes)
                 if remaining <= 0 or is_unsafe or isinstance(error, StorePermissionDenied):
                     raise
                 await clock.sleep(min(DISPATCH_BACKOFF.after(failures, self._services.random.random), remaining))
+                if self._writer.is_stopping:  # `NoRuntime` would hide that an earlier try may have committed.
+                    raise
             else:
                 ids = {envelope.id for envelope in envelopes} if may_have_committed else set[str]()
                 return [replace(result, existing=False) if result.run_id in ids else result for result in results]

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -83,6 +83,7 @@ class Executor:
         self._tracer = services.tracer if services.tracer.is_on else None
         self.variables = contextvars.copy_context()
         self._is_draining = False
+        self._unstarted: dict[str, tuple[Claim, asyncio.Event]] = {}
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
 
@@ -203,6 +204,20 @@ class Executor:
         """Apply a request to cancel the run, if it is running in this process."""
         if run_id in self.running:
             self.running[run_id].request_cancel(force=force)
+        elif run_id in self._unstarted:
+            claim, canceled = self._unstarted[run_id]
+            if force or not self._services.registry.jobs[claim.job].is_durable:  # A durable run must compensate.
+                canceled.set()
+
+    @contextmanager
+    def watch_cancellation(self, claim: Claim) -> Generator[asyncio.Event]:
+        """Yield an event that is set if a run that is waiting to start is canceled."""
+        canceled = asyncio.Event()
+        self._unstarted[claim.run_id] = claim, canceled
+        try:
+            yield canceled
+        finally:
+            self._unstarted.pop(claim.run_id, None)
 
     def drain(self) -> None:
         """Tell the handlers that the worker is shutting down."""

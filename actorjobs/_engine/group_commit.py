@@ -182,7 +182,7 @@ class GroupCommitWriter:
         self._store = services.store
         self._clock = services.clock
         self._events = services.events
-        self._is_stopping = False
+        self.is_stopping = False
         self.is_abandoned = False
         """Whether shutdown has stopped waiting for the store and retrying writes."""
         self._unsettled: set[Fence] = set()
@@ -220,7 +220,7 @@ class GroupCommitWriter:
 
         Runs whose settlement cannot be written are rescued later.
         """
-        self._is_stopping = True
+        self.is_stopping = True
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_TIMEOUT):
                 await self.drain()
@@ -261,7 +261,7 @@ class GroupCommitWriter:
         Raises:
             NoRuntime: The runtime is closing.
         """
-        if self._is_stopping:
+        if self.is_stopping:
             raise NoRuntime("The runtime is closing and no longer accepts dispatches.")
         return (self._keyed if has_exclusive_key(envelope) else self._dispatches).put(envelope)
 

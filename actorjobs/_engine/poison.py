@@ -8,6 +8,7 @@ means that only one worker in the fleet pauses for each candidate.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -16,9 +17,13 @@ from typing import Protocol
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
 from actorjobs._support.clock import Clock, Timer
 
+logger = logging.getLogger("actorjobs.worker")
+
 ISOLATION_SECONDS = 30.0
 """The limit on both the wait for other runs and the candidate's time alone."""
 CHECK_INTERVAL = 0.05
+TURN_SECONDS = 0.25
+"""The pause between two candidates, in which every pool can claim ordinary runs."""
 
 
 class PoolLoad(Protocol):
@@ -65,15 +70,16 @@ class PoisonCandidates:
             if not result.claims:
                 return None
             self._candidate = result.claims[0].run_id
+            logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", self._candidate)
             self._hold_claims(True)
             return result
 
-    async def isolate(self, claim: Claim, owner: Callable[[], str | None]) -> Claim | None:
+    async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> Claim | None:
         """Wait until a candidate is the only run in the process, and return its claim.
 
         Stop waiting after `ISOLATION_SECONDS`, or as soon as another handler has run
         for that long. Return `None` if the claim must be released, because the worker
-        is shutting down or its lease is no longer valid.
+        is shutting down or `is_valid()` has become false.
         """
         if claim.run_id != self._candidate:
             return claim
@@ -84,12 +90,12 @@ class PoisonCandidates:
                 break
             await self._clock.sleep(CHECK_INTERVAL)
             waited = self._clock.monotonic() - started_at
-            if owner() != claim.owner or any(load.is_stopping for load in self.loads):
+            if not is_valid() or any(load.is_stopping for load in self.loads):
                 return None
-        if self._is_alone and not self._clock.is_virtual:
-            self._timer = self._clock.call_later(ISOLATION_SECONDS, self.resume_claims)
-        else:
+        if self._clock.is_virtual:
             self.resume_claims()
+        else:
+            self._timer = self._clock.call_later(ISOLATION_SECONDS, self.resume_claims)
         # The attempt's deadline and clock count from `claimed_at`.
         return replace(claim, claimed_at=claim.claimed_at + timedelta(seconds=waited))
 
@@ -101,11 +107,18 @@ class PoisonCandidates:
         self._hold_claims(False)
 
     def ended(self, claim: Claim) -> None:
-        """Allow a new candidate to be claimed once the current one is settled."""
-        if self._candidate == claim.run_id:
-            self.resume_claims()
-            self._candidate = None
-            self._wake()
+        """Resume claiming once the candidate is settled, and then admit the next one."""
+        if self._candidate != claim.run_id:
+            return
+        self.resume_claims()
+        if self._clock.is_virtual:
+            self._admit_next()
+        else:
+            self._clock.call_later(TURN_SECONDS, self._admit_next)
+
+    def _admit_next(self) -> None:
+        self._candidate = None
+        self._wake()
 
     @property
     def _is_alone(self) -> bool:

@@ -388,7 +388,7 @@ class Pool:
         slot.loan = SlotLoan(self._lend)
         try:
             if claim.lost_attempts:
-                isolated = await self._candidates.isolate(claim, self._owner)
+                isolated = await self._isolate(claim)
                 if isolated is None:
                     self._release(claim)
                     return
@@ -409,6 +409,10 @@ class Pool:
         if slot.restarts_pool and self.fetcher.is_running:
             self._replace_other_actors(slot.name)
         self._settle(settlements)
+
+    async def _isolate(self, claim: Claim) -> Claim | None:
+        with self._executor.watch_cancellation(claim) as canceled:
+            return await self._candidates.isolate(claim, lambda: self._owner() == claim.owner and not canceled.is_set())
 
     def _replace_other_actors(self, name: str) -> None:
         """Replace every actor in the pool except the named actor.

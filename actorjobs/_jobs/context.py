@@ -279,6 +279,8 @@ class JobContext(DispatchMixin, Generic[C]):
     async def progress(self, fraction: float, message: str | None = None) -> None:
         """Report the run's progress to the dashboard and `RunHandle.events`.
 
+        The report is dropped if the database is unavailable.
+
         Args:
             fraction: The completed share of the work, from 0 to 1.
             message: A short status, such as `"4 of 10"`. Long messages are truncated.
@@ -291,12 +293,16 @@ class JobContext(DispatchMixin, Generic[C]):
     async def checkpoint(self, **state: Any) -> None:
         """Save a checkpoint, which later attempts can read from `ctx.state`.
 
+        If the database is unavailable, this waits until it is back.
+
         Args:
             **state: JSON-compatible values, up to the job's `max_size` in total. They
                 replace the previous checkpoint and are not merged with it.
 
         Raises:
             PayloadInvalid: The state is too large or cannot be stored as JSON.
+            StoreUnavailable: The attempt was canceled during an outage, or another
+                transaction keeps the run locked.
         """
         stored, text = checkpoint_codec(self._max_size).encode(state)
         if self._has_stream:

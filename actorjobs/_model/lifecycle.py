@@ -48,7 +48,7 @@ TERMINAL = frozenset({S.SUCCEEDED, S.DEAD_LETTERED, S.CANCELED, S.EXPIRED})
 REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.REOPEN)
 
 POISON_CANDIDATE_THRESHOLD = 2
-SOLE_POISON_THRESHOLD = 3
+PRIME_SUSPECT_THRESHOLD = 3
 POISON_THRESHOLD = 5
 RESCUE_BACKOFF_SECONDS = 2.0
 
@@ -123,7 +123,7 @@ class AttemptResult:
         suspension: The state of a durable handler that will be resumed.
         is_suspect: Whether the run may have caused the failure of a shared call. This
             counts as one lost attempt, which makes the run's next attempt go alone.
-        is_sole_suspect: Whether no other run can have caused the loss of the worker.
+        is_prime_suspect: Whether this run is the most likely cause of its worker's death.
         members: The result or the unclassified error of each run that shared the call.
     """
 
@@ -136,7 +136,7 @@ class AttemptResult:
     value: str | None = None
     suspension: Suspension | None = None
     is_suspect: bool = False
-    is_sole_suspect: bool = False
+    is_prime_suspect: bool = False
     members: Sequence[AttemptResult | BaseException] = ()
 
 
@@ -161,8 +161,8 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
     Only failures and timeouts use up attempts. Attempts that are lost because the
     worker died are counted separately. The first lost attempt has no penalty, and each
     later one delays the run. After `POISON_THRESHOLD` lost attempts in a row, the run
-    is assumed to be crashing its workers and is dead-lettered. `SOLE_POISON_THRESHOLD`
-    applies instead if the run is the only suspect for the last loss.
+    is assumed to be crashing its workers and is dead-lettered. `PRIME_SUSPECT_THRESHOLD`
+    applies instead if the run is the prime suspect for the last loss.
 
     Returns:
         The decision, which includes the run's next state.
@@ -210,7 +210,7 @@ def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
 def _rescue(counters: AttemptCounters, result: AttemptResult) -> Decision:
     counts = result.counts
     lost_attempts = counters.lost_attempts + counts
-    poison = counts and lost_attempts >= (SOLE_POISON_THRESHOLD if result.is_sole_suspect else POISON_THRESHOLD)
+    poison = counts and lost_attempts >= (PRIME_SUSPECT_THRESHOLD if result.is_prime_suspect else POISON_THRESHOLD)
     transition = T.DEAD_LETTER if poison else T.RESCUE
     backoff = RESCUE_BACKOFF_SECONDS * 2 ** (lost_attempts - 2) if counts and lost_attempts > 1 and not poison else 0.0
     return Decision(

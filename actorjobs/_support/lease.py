@@ -15,7 +15,7 @@ class LeaseTiming:
     """The intervals and deadlines of a lease, in seconds.
 
     Deadlines count from the last successful heartbeat and are fixed fractions of the
-    lease, so a worker always stops its handlers before another worker may take over.
+    lease, so a running worker stops its handlers before another worker may take over.
     Intervals shrink with a short lease but do not grow with a long one, because leader
     election and notifications also rely on heartbeats.
     """
@@ -51,11 +51,6 @@ class LeaseTiming:
     @property
     def rescue_interval(self) -> float:
         """The interval at which other workers check this lease."""
-        return self._scale(2.0)
-
-    @property
-    def pause_threshold(self) -> float:
-        """A gap between checks that indicates a paused process, as after system sleep."""
         return self._scale(2.0)
 
     def _scale(self, default: float) -> float:

@@ -13,6 +13,7 @@ from typing import Any
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
+from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
@@ -30,10 +31,18 @@ from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
+from actorjobs._store.sql.database import LockTimeout
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
 from actorjobs._worker.streams.writer import StreamWriter
-from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost, TransactionRolledBack
+from actorjobs.errors import (
+    ActorJobsError,
+    InvalidOption,
+    LeaseLost,
+    StorePermissionDenied,
+    StoreUnavailable,
+    TransactionRolledBack,
+)
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -190,12 +199,15 @@ class StoreBackend:
         await self.open_stream().seal(source, checkpoint, tx)
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
-        await self._save(
-            (self.attempt.claim.fence, "progress", codec.encode({"fraction": fraction, "message": message}))
-        )
+        text = codec.encode({"fraction": fraction, "message": message})
+        await self._try_save((self.attempt.claim.fence, "progress", text))  # A later report supersedes a lost one.
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
-        await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
+        update: ProgressUpdate = (self.attempt.claim.fence, "checkpoint", codec.encode(dict(state)))
+        while (outage := await self._try_save(update)) is not None:
+            if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
+                raise outage
+            await asyncio.sleep(RETRY_DELAY)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.
@@ -208,11 +220,19 @@ class StoreBackend:
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)
 
-    async def _save(self, update: ProgressUpdate) -> None:
-        if not await self.save_update(update):
+    async def _try_save(self, update: ProgressUpdate) -> StoreUnavailable | None:
+        """Save an update. Return the error of an outage, which must not fail the attempt."""
+        try:
+            is_owned = await self.save_update(update)
+        except (LockTimeout, StorePermissionDenied):
+            raise
+        except StoreUnavailable as error:
+            return error
+        if not is_owned:
             claim = self.attempt.claim
             logger.warning("Run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
             self.attempt.cancel(CancelReason.LOST)
+        return None
 
 
 async def complete_attempts(

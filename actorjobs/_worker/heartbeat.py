@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import sys
 import threading
@@ -44,6 +45,10 @@ EXIT_STUCK = 70
 STACK_FRAMES = 8
 """The number of innermost frames to log for a blocked event loop."""
 START_TIMEOUT_SECONDS = 30.0
+STALL_SECONDS = 0.5
+"""A delay of the thread or of a heartbeat that would endanger the shortest lease."""
+STEADY_SECONDS = 30.0
+"""The time without a stall after which a draining worker may shorten its lease."""
 
 T = TypeVar("T")
 
@@ -168,6 +173,7 @@ class Heartbeat:
         self._tick_timer: asyncio.TimerHandle | None = None
         self._warned_lag = 0.0
         self._is_stuck = False
+        self._stalled_at = -math.inf
 
     @property
     def is_running(self) -> bool:
@@ -243,6 +249,7 @@ class Heartbeat:
                 loop.call_soon_threadsafe(stopping.set)
 
         self._stop = stop
+        self._watch_for_stalls(time.monotonic())
         if stop_requested.is_set():
             return
         try:
@@ -269,6 +276,7 @@ class Heartbeat:
         # Send the first heartbeat immediately, because it also locks the worker's name
         # and returns its rank, which determines whether it is a leader.
         next_heartbeat = await self._renew(store)
+        self._stalled_at = -math.inf  # Connecting is slow, and no handler has run yet.
         self._report_start(started, None)
         was_draining = False
         while not stopping.is_set():
@@ -283,27 +291,50 @@ class Heartbeat:
                 was_draining = self._lease.is_draining
                 next_heartbeat = await self._renew(store)
 
+    def _watch_for_stalls(self, due_at: float) -> None:
+        """Tick independently of heartbeats, which may hang."""
+        self._lease.record_activity()
+        self._record_delay(due_at)
+        interval = self._lease.timing.check_interval
+        asyncio.get_running_loop().call_later(interval, self._watch_for_stalls, time.monotonic() + interval)
+
+    def _record_delay(self, since: float) -> None:
+        now = time.monotonic()
+        if now - since > STALL_SECONDS:
+            self._stalled_at = now
+
+    @property
+    def _is_steady(self) -> bool:
+        """Whether the process could keep a short lease, and notice in time if it lost it."""
+        return time.monotonic() - self._stalled_at > STEADY_SECONDS
+
     async def _renew(self, store: Store) -> float:
         """Send a heartbeat, and return the monotonic time at which the next one is due."""
+        lease = self._lease
         sent_at = time.monotonic()
-        if not await self._try_heartbeat(store):
-            return sent_at + self._lease.timing.retry_delay
+        timing = lease.timing if self._is_steady else lease.configured
+        if not await self._try_heartbeat(store, timing.seconds):
+            return sent_at + lease.timing.retry_delay
+        lease.timing = timing  # Longer deadlines apply here only once other workers can see them.
+        self._record_delay(sent_at)
+        if not self._is_steady and timing != lease.configured:
+            return await self._renew(store)
         # Without a name lock, a handler that holds the GIL would soon look like a dead worker.
         has_name_lock = any(target.workers.has_name_locks for target in (store, self._shared or store))
-        if self._lease.is_draining and has_name_lock and self._shorten_lease():
+        if lease.is_draining and has_name_lock and self._is_steady and self._shorten_lease():
             return await self._renew(store)
-        return sent_at + self._lease.timing.heartbeat_interval
+        return sent_at + lease.timing.heartbeat_interval
 
-    async def _try_heartbeat(self, store: Store) -> bool:
+    async def _try_heartbeat(self, store: Store, seconds: float) -> bool:
         lag = max(self._loop_lag, self._current_lag())
         self._loop_lag = 0.0
+        # Other workers do not blame the runs of a draining worker for its death.
+        is_draining = self._lease.is_draining and not self._lease.is_over_memory
 
         async def send(owner: str) -> int | None:
             return await self._write(
                 store,
-                lambda target: target.workers.heartbeat(
-                    owner, loop_lag=lag, lease=self._lease.timing.seconds, is_draining=self._lease.is_draining
-                ),
+                lambda target: target.workers.heartbeat(owner, loop_lag=lag, lease=seconds, is_draining=is_draining),
             )
 
         try:

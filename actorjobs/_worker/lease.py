@@ -38,6 +38,8 @@ from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import Clock
 from actorjobs._support.lease import DEFAULT_LEASE, MIN_LEASE, LeaseTiming
 
+PAUSE_SECONDS = 2.0
+"""The time without any running thread that indicates a paused process, as in system sleep."""
 SEARCH_SECONDS = 30.0
 MAX_STALE_LOCKS = 500
 
@@ -50,12 +52,18 @@ class Lease:
 
     def __init__(self, *, clock: Clock, seconds: float = DEFAULT_LEASE) -> None:
         self._clock = clock
-        self.timing = LeaseTiming(seconds)
+        self.configured = LeaseTiming(seconds)
+        self.timing = self.configured
+        """The timing in effect, which may be shorter while the worker drains."""
         self.is_draining = False
+        self.is_over_memory = False
+        """Whether the supervisor is restarting this process for its memory use."""
         self.rescue_interval = LeaseTiming().rescue_interval
         """The interval at which the shortest lease of any other worker must be checked."""
         self._sent_at = clock.monotonic()
         self._healthy_since = self._sent_at
+        self._active_at = self._sent_at
+        self._excused_until = self._sent_at
         self._seen_since: dict[tuple[str, datetime | None], float] = {}
         self._lock: LockFile | None = None
         self._active_workers: Set[str] | None = None
@@ -139,6 +147,24 @@ class Lease:
         """
         return 0.0 if self._clock.is_virtual else self._clock.monotonic() - self._sent_at
 
+    def record_activity(self) -> None:
+        """Record that a thread is running, which distinguishes a late heartbeat from a pause.
+
+        The heartbeat thread calls this too, so a blocked event loop is not a pause.
+        """
+        now = self.now()
+        if now - self._active_at > PAUSE_SECONDS:
+            self._excused_until = now + self.timing.heartbeat_interval
+        self._active_at = now
+
+    def overdue(self) -> float:
+        """Return the lease's age, or 0 if the process has just resumed from a pause.
+
+        This gives a resumed process time to send another heartbeat, unless that fails.
+        """
+        self.record_activity()
+        return 0.0 if self.now() < self._excused_until and self.last_error is None else self.age
+
     @property
     def claiming_owner(self) -> str | None:
         """The ID to claim runs under, or `None` if the lease is too old to claim."""
@@ -190,29 +216,6 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"Lease(owner={self.owner!r}, age={self.age:.1f})"
-
-
-class OverdueCheck:
-    """A periodic reading of a lease's age that tolerates pauses of the calling thread."""
-
-    def __init__(self, lease: Lease) -> None:
-        self._lease = lease
-        self._checked_at = lease.now()
-        self._excused_until = self._checked_at
-
-    def read(self) -> float:
-        """Return the lease's age, or 0 if the caller has just resumed from a pause.
-
-        This gives a resumed process time to send another heartbeat, unless that fails.
-        Call this method every `check_interval`, because it detects a pause from the gap
-        between calls.
-        """
-        lease = self._lease
-        now = lease.now()
-        if now - self._checked_at > lease.timing.pause_threshold:
-            self._excused_until = now + lease.timing.heartbeat_interval
-        self._checked_at = now
-        return 0.0 if now < self._excused_until and lease.last_error is None else lease.age
 
 
 class LockFile:

@@ -6,6 +6,7 @@ variables configure the process:
 FAULTS_EFFECTS       The directory of the log files.
 FAULTS_CONCURRENCY   The worker's concurrency.
 FAULTS_GRACE         The worker's grace period, in seconds.
+FAULTS_STEADY        If set, a slow machine does not prevent a short lease during shutdown.
 FAULTS_DIE           When to kill the process. `settle:after:3` is after the third settle.
 FAULTS_CLOCK         The offset of the wall clock, in seconds.
 """
@@ -29,6 +30,7 @@ from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._support.clock import SystemClock
+from actorjobs._worker import heartbeat
 
 WALL = time.time
 """The real wall clock, unaffected by `FAULTS_CLOCK`."""
@@ -119,6 +121,8 @@ def install_kill_point(spec: str) -> None:
 
 if "FAULTS_DIE" in os.environ:
     install_kill_point(os.environ["FAULTS_DIE"])
+if "FAULTS_STEADY" in os.environ:
+    heartbeat.STALL_SECONDS = 3600
 if "FAULTS_CLOCK" in os.environ:
     offset = float(os.environ["FAULTS_CLOCK"])
     real_now: Callable[[SystemClock], datetime] = SystemClock.now

@@ -27,7 +27,7 @@ async def start_draining(bench: Bench, store: str) -> tuple[asyncio.subprocess.P
     shortened. Return the process and the run ID.
     """
     settings = {"ACTORJOBS_STORE_URL": store, "ACTORJOBS_LEASE": str(MAX_LEASE), "FAULTS_GRACE": "3600"}
-    process = await bench.process(*ON_OTHER_HOST, **settings)
+    process = await bench.process(*ON_OTHER_HOST, FAULTS_STEADY="1", **settings)
     handle = await bench.client.dispatch(app.uninterruptible)
     await bench.wait_until_started([handle.id])
     await bench.worker()

@@ -20,7 +20,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker import lease
 from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
-from actorjobs._worker.lease import Lease, OverdueCheck
+from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.rescue import rescue
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
@@ -220,13 +220,23 @@ async def test_silent_local_worker_stays_alive_until_it_surrenders_its_runs(
 def test_stalled_process_retries_the_heartbeat_before_it_is_overdue() -> None:
     clock = HostClock()
     stalled = Lease(clock=clock)
-    overdue = OverdueCheck(stalled)
     clock.at += 40
     assert stalled.age == 40
     for _ in range(5):
-        assert overdue.read() == 0
+        assert stalled.overdue() == 0
         clock.at += 1
-    assert overdue.read() == 45 > DEFAULT.abandon_after
+    assert stalled.overdue() == 45 > DEFAULT.abandon_after
+
+
+@pytest.mark.parametrize(("seconds", "check_every"), [(3, 1), (15, 6)], ids=["short stalls", "blocked event loop"])
+def test_only_a_long_pause_of_the_whole_process_excuses_a_late_heartbeat(seconds: float, check_every: int) -> None:
+    clock = HostClock()
+    late = Lease(clock=clock, seconds=seconds)
+    for tick in range(1, 31):
+        clock.at += 0.5
+        if tick % check_every == 0:
+            assert late.overdue() == tick / 2
+        late.record_activity()
 
 
 async def test_locked_database_does_not_age_the_only_workers_lease(tmp_path: Path) -> None:

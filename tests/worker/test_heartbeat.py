@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -226,6 +227,7 @@ def test_lost_attempt_counts_only_against_suspect_runs() -> None:
         WorkerInfo(id="blocked", host="", boot_id="", pid=1, blocking_run_id="named"),
         WorkerInfo(id="draining", host="", boot_id="", pid=1, is_draining=True),
     ]
+    newest = lost_claim("patient", "third loss next to an older run", 2)
     runs = [
         lost_claim("crowded", "plain", 0),
         lost_claim("crowded", "candidate", 2),
@@ -235,6 +237,8 @@ def test_lost_attempt_counts_only_against_suspect_runs() -> None:
         lost_claim("blocked", "named", 0),
         lost_claim("blocked", "neighbor", 4),
         lost_claim("draining", "deployed", 2),
+        lost_claim("patient", "long", 0),
+        replace(newest, claimed_at=newest.claimed_at + timedelta(seconds=1)),
     ]
     decisions = {settlement.fence.run_id: settlement.decision for settlement in rescue_settlements(runs, workers)}
     assert {run: (decision.lost_attempts, decision.delay, decision.reason) for run, decision in decisions.items()} == {
@@ -246,6 +250,8 @@ def test_lost_attempt_counts_only_against_suspect_runs() -> None:
         "named": (1, 0, None),
         "neighbor": (4, 0, None),
         "deployed": (2, 0, None),
+        "long": (1, 0, None),
+        "third loss next to an older run": (3, 0, "poison"),
     }
 
 

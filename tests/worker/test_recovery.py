@@ -11,9 +11,13 @@ from sqlalchemy import update
 
 import actorjobs as aj
 from actorjobs._cli.worker.forking import ChildPipe
+from actorjobs._store import Store, open_store
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.engine.workers import Workers
 from actorjobs._store.schema.tables import runs
+from actorjobs._support.lease import MIN_LEASE, LeaseTiming
+from actorjobs._worker import heartbeat
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance import rescue
 from tests.conftest import MakeRuntime
@@ -23,6 +27,11 @@ from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 @aj.job("recovery:echo")
 async def echo(n: int) -> int:
     return n
+
+
+@aj.job("recovery:hang")
+async def hang() -> None:
+    await asyncio.Event().wait()
 
 
 def lost_response() -> aj.StoreUnavailable:
@@ -46,6 +55,15 @@ def lose_insert_responses(monkeypatch: pytest.MonkeyPatch, count: float) -> None
     monkeypatch.setattr(Dispatches, "insert", unreliable)
 
 
+async def dispatch_candidate(runtime: aj.Runtime, envelope: aj.Envelope) -> str:
+    """Dispatch a run that has already lost two workers, and return its ID."""
+    handle = await runtime.dispatch(envelope.model_copy(update={"delay": 3600.0}))
+    mark = update(runs).where(runs.c.id == handle.id).values(lost_attempts=2, available_at=runs.c.inserted_at)
+    await runtime.store.workers._context.database.write(lambda connection: connection.execute(mark))
+    runtime._session.broker.wake()
+    return handle.id
+
+
 async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._engine.poison.ISOLATION_SECONDS", 3600)
     log: list[str] = []
@@ -60,15 +78,7 @@ async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, mo
     async with make_runtime(work) as runtime:
         await work.dispatch("earlier")
         await until(lambda: log)
-        candidate = await runtime.dispatch(work.envelope("candidate").model_copy(update={"delay": 3600.0}))
-        mark = update(runs).where(runs.c.id == candidate.id).values(lost_attempts=2, available_at=runs.c.inserted_at)
-        await runtime.store.workers._context.database.write(lambda connection: connection.execute(mark))
-        runtime._session.broker.wake()
-
-        async def is_claimed() -> bool:
-            return (await runtime.runs.get(candidate.id)).state is aj.RunState.RUNNING
-
-        await becomes(is_claimed)
+        await dispatch_candidate(runtime, work.envelope("candidate"))
         await until(lambda: runtime.statistics()["default"].busy == 2)
         later = await work.dispatch("later")
         may_finish.set()
@@ -88,15 +98,103 @@ async def test_backlog_does_not_starve_a_poison_candidate(
     runtime = make_runtime(echo, endless, queues={"default": 1})
     async with runtime.client():
         await runtime.dispatch_many([endless.envelope() for _ in range(100)])
-        candidate = await echo.dispatch(1)
-        mark = update(runs).where(runs.c.id == candidate.id).values(lost_attempts=2)
-        await runtime.store.workers._context.database.write(lambda connection: connection.execute(mark))
+        candidate = await dispatch_candidate(runtime, echo.envelope(1))
     async with runtime:
-        await becomes(lambda: has_succeeded(runtime, candidate.id))
+        assert (await runtime.runs.wait(candidate, timeout=TIMEOUT_SECONDS)).result == 1
 
 
-async def has_succeeded(runtime: aj.Runtime, run_id: str) -> bool:
-    return (await runtime.runs.get(run_id)).state is aj.RunState.SUCCEEDED
+async def test_candidate_that_is_canceled_while_it_waits_never_starts(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._engine.poison.ISOLATION_SECONDS", 3600)
+    async with make_runtime(echo, hang, grace=0) as runtime:
+        await hang.dispatch()
+        await until(lambda: runtime.statistics()["default"].busy == 1)
+        candidate = await dispatch_candidate(runtime, echo.envelope(1))
+        await until(lambda: runtime.statistics()["default"].busy == 2)
+        await runtime.runs.cancel(candidate)
+        assert (await runtime.runs.wait(candidate, timeout=TIMEOUT_SECONDS)).state is aj.RunState.CANCELED
+
+
+async def test_other_queues_get_a_turn_between_candidates(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._engine.poison.TURN_SECONDS", 3600)
+    runtime = make_runtime(echo, queues={"default": 2, "urgent": 2})
+    async with runtime.client():
+        candidates = [await dispatch_candidate(runtime, echo.envelope(n)) for n in range(2)]
+    async with runtime:
+        await until(lambda: runtime.statistics()["default"].performed)
+        assert await (await echo.options(queue="urgent").dispatch(3)).result(TIMEOUT_SECONDS) == 3
+        states = {(await runtime.runs.get(run_id)).state for run_id in candidates}
+    assert states - {aj.RunState.SUCCEEDED}
+
+
+async def test_outage_drops_progress_and_delays_a_checkpoint(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save = Attempts.save_progress_updates
+    errors = [lost_response() for _ in range(3)]
+
+    async def unreliable(self: Attempts, *arguments: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return await save(self, *arguments)
+
+    @aj.job("recovery:resumable", retries=0)
+    async def resumable(ctx: aj.JobContext) -> None:
+        await ctx.progress(0.5)
+        await ctx.checkpoint(page=1)
+        assert not errors
+
+    monkeypatch.setattr(Attempts, "save_progress_updates", unreliable)
+    async with make_runtime(resumable):
+        await (await resumable.dispatch()).result(TIMEOUT_SECONDS)
+
+
+@pytest.mark.parametrize("stalls_first", [True, False])
+async def test_stalling_worker_drains_with_its_full_lease(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch, stalls_first: bool
+) -> None:
+    monkeypatch.setattr(Workers, "has_name_locks", True)
+    monkeypatch.setattr(heartbeat, "STALL_SECONDS", 3600)
+    lease = Lease(clock=aj.SystemClock(), seconds=4)
+    offers: list[bool] = []
+
+    def shorten_once() -> bool:
+        offers.append(not offers)
+        lease.timing = LeaseTiming(MIN_LEASE)
+        return offers[-1]
+
+    async def open_own_store() -> Store:
+        return await open_store(sqlite_url, namespace="default", clock=aj.SystemClock())
+
+    async def has_published(seconds: float) -> bool:
+        return [(worker.lease, worker.is_draining) for worker in await store.workers.list()] == [(seconds, True)]
+
+    store = await open_own_store()
+    thread = heartbeat.Heartbeat(
+        lease=lease,
+        open_store=open_own_store,
+        clock=aj.SystemClock(),
+        on_lost=print,
+        find_blocking_run=lambda *_: None,
+        exit_when_stuck=False,
+        shorten_lease=shorten_once,
+    )
+    await thread.start()
+    try:
+        if not stalls_first:
+            lease.is_draining = True
+            await becomes(lambda: has_published(MIN_LEASE))
+        monkeypatch.setattr(heartbeat, "STALL_SECONDS", 0)
+        lease.is_draining = True
+        await becomes(lambda: has_published(4))
+        await until(lambda: lease.timing.seconds == 4)
+        assert bool(offers) != stalls_first
+    finally:
+        await thread.stop()
+        await store.close()
 
 
 async def test_runs_of_a_lost_claim_response_are_released_by_the_next_claim(
@@ -145,6 +243,40 @@ async def test_dispatch_stops_waiting(
     async with make_runtime(uncertain, dispatch_timeout=timeout).client():
         with pytest.raises(aj.StoreUnavailable, match="may have been committed"):
             await uncertain.dispatch()
+
+
+async def test_dispatch_of_mutual_duplicates_is_not_repeated(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second envelope would become a run of its own once the first run has finished."""
+
+    @aj.job("recovery:unique", unique=aj.Unique())
+    async def unique() -> None: ...
+
+    insert_all = Dispatches.insert_all
+    errors = [lost_response()]
+
+    async def unreliable(self: Dispatches, *arguments: Any) -> Any:
+        results = await insert_all(self, *arguments)
+        if errors:
+            raise errors.pop()
+        return results
+
+    monkeypatch.setattr(Dispatches, "insert_all", unreliable)
+    async with make_runtime(unique, dispatch_timeout=3600).client() as client:
+        with pytest.raises(aj.StoreUnavailable, match="may have been committed"):
+            await client.dispatch_many([unique.envelope(), unique.envelope()])
+
+
+async def test_closing_during_the_wait_reports_the_possible_commit(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_insert_responses(monkeypatch, float("inf"))
+    async with make_runtime(echo, dispatch_timeout=3600).client() as client:
+        dispatching = asyncio.create_task(echo.dispatch(1))
+        await becomes(client.runs.list)
+    with pytest.raises(aj.StoreUnavailable, match="may have been committed"):
+        await dispatching
 
 
 async def test_job_option_overrides_the_runtimes_on_lease_loss(

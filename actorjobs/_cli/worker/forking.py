@@ -15,7 +15,7 @@ from typing import Final
 
 from anyio import CapacityLimiter
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, run_on_uvloop
+from actorjobs._cli.worker.process import CHILD_VARIABLE, OVER_MEMORY, run_on_uvloop
 from actorjobs._isolation.forking import clear_exit_handlers, reseed_numpy
 from actorjobs._runtime.broker import get_destination
 from actorjobs._store import open_store
@@ -56,6 +56,9 @@ class ChildPipe:
                 return False
         os.write(self.writer, b".")
         return True
+
+    def report_over_memory(self) -> None:
+        os.write(self.writer, OVER_MEMORY)
 
 
 class Parent:

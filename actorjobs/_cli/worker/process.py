@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from actorjobs._cli.worker.health import health_server
@@ -21,11 +22,12 @@ from actorjobs._isolation.bootstrap import may_fork
 from actorjobs._isolation.forking import flush_files
 from actorjobs._isolation.parent.fork_server import prefork
 from actorjobs._runtime import PoolsFailing, Runtime
-from actorjobs._runtime.runtime import get_definitions, get_store
+from actorjobs._runtime.runtime import get_definitions, get_session, get_store
 from actorjobs._store import redact_store_url
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
+from actorjobs._worker.lease import Lease
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry.setup import Telemetry, configure, is_disabled
@@ -44,6 +46,8 @@ GC_THRESHOLD = 10_000
 """The number of allocations that triggers a young-generation garbage collection."""
 IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
+OVER_MEMORY = b"m"
+"""The supervisor's notice that it is restarting the process for its memory use."""
 CHILD_VARIABLE = "ACTORJOBS_PARENT_PIPE"
 
 
@@ -82,20 +86,31 @@ def exit_status(code: int) -> int:
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     """Perform runs until a signal arrives, and return the exit status."""
     notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
+    parent_pipe = _take_parent_pipe()
     needs_fork_server = any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
     # Fork before telemetry and the runtime start threads and open connections.
     with prefork() if needs_fork_server else nullcontext():
-        return _run_worker(runtime, options, notifier)
+        return _run_worker(runtime, options, notifier, parent_pipe)
 
 
-def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotifier) -> int:
+def _take_parent_pipe() -> int | None:
+    """Move the parent's pipe off standard input, where subprocesses would read from it."""
+    if not os.environ.pop(CHILD_VARIABLE, None):
+        return None
+    pipe = os.dup(0)
+    with Path(os.devnull).open("rb") as empty:
+        os.dup2(empty.fileno(), 0)
+    return pipe
+
+
+def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotifier, parent_pipe: int | None) -> int:
     # This must precede opening the runtime, which records metrics only if there is a reader.
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
     if server is not None and is_disabled():
         logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
-        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run())
+        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))
     finally:
         if server is not None:
             server.stop()
@@ -175,14 +190,17 @@ class _WorkerProcess:
         self._is_started = False
         self._is_draining = False
         self._notifier = notifier
+        self._lease: Lease | None = None
 
-    async def run(self) -> int:
+    async def run(self, parent_pipe: int | None) -> int:
         self._stop = asyncio.Event()
-        self._watch_signals()
+        self._watch_signals(parent_pipe)
         if self._options.time_limit is not None:
             asyncio.get_running_loop().call_later(self._options.time_limit, self._on_time_limit)
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
             await self._runtime.open(only=self._options.queues, worker_process=True)
+            worker = get_session(self._runtime).worker
+            self._lease = None if worker is None else worker.lease
             self._is_started = True
             freeze_gc()
             status_line = f"Worker started: queues={','.join(self._runtime.statistics())} store={self._store_url}"
@@ -200,18 +218,21 @@ class _WorkerProcess:
     def _is_ready(self) -> bool:
         return self._is_started and not self._is_draining and not self._runtime.health
 
-    def _watch_signals(self) -> None:
+    def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal)
-        if os.environ.get(CHILD_VARIABLE):
-            threading.Thread(target=self._watch_parent, args=(loop,), daemon=True, name="parent-watch").start()
+        if parent_pipe is not None:
+            threading.Thread(
+                target=self._watch_parent, args=(loop, parent_pipe), daemon=True, name="parent-watch"
+            ).start()
 
-    def _watch_parent(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Stop when the parent process exits, which closes the pipe on standard input."""
-        # sys.stdin.read() would hold a lock that Python needs at exit.
-        while os.read(0, 1024):
-            pass
+    def _watch_parent(self, loop: asyncio.AbstractEventLoop, pipe: int) -> None:
+        """Read the parent's pings, and stop when it exits, which closes the pipe."""
+        # A buffered read would hold a lock that Python needs at exit.
+        while data := os.read(pipe, 1024):
+            if OVER_MEMORY in data and self._lease is not None:
+                self._lease.is_over_memory = True
         loop.call_soon_threadsafe(self._stop.set)
 
     def _on_time_limit(self) -> None:

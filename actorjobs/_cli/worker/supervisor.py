@@ -223,7 +223,7 @@ class _Supervisor:
                     "Worker process %d has been frozen for %g s; killing it", slot.index + 1, self._freeze_timeout
                 )
                 slot.frozen_seconds = 0.0
-                os.kill(slot.pid, signal.SIGKILL)
+                os.killpg(slot.pid, signal.SIGKILL)  # Its subprocesses would overlap with the next attempts.
 
     def _recycle_oversized(self) -> None:
         """Gracefully restart processes that exceed the memory limit, one at a time."""
@@ -234,5 +234,6 @@ class _Supervisor:
             if megabytes > self._max_memory:
                 message = "Worker process %d is using %d MB; restarting it after its runs finish"
                 logger.warning(message, slot.index + 1, megabytes)
+                self._parent.pipes[slot.index].report_over_memory()
                 slot.stop(1)
                 return

@@ -52,6 +52,7 @@ class ExternalDatabase:
         renew: Callable[[], bool],
         after_commit: Callable[[Callable[[], object]], object],
         guard_commit: Callable[[Callable[[Any], bool]], None],
+        connect_error: type[Exception],
     ) -> None:
         """Wrap an application's connections.
 
@@ -68,6 +69,7 @@ class ExternalDatabase:
                 commits, or immediately if there is no transaction.
             guard_commit: Makes the calling thread's next commit fail if the given
                 function reports that the driver connection's transaction is aborted.
+            connect_error: The application's error for a connection that cannot be opened.
 
         Raises:
             InvalidOption: The backend or driver is not supported.
@@ -90,6 +92,7 @@ class ExternalDatabase:
         self._renew = renew
         self._after_commit = after_commit
         self._guard_commit = guard_commit
+        self._connect_error = connect_error
         self._pending = threading.local()
         """This thread's run counts for notifications not yet sent, by topic.
 
@@ -160,7 +163,7 @@ class ExternalDatabase:
                 # same run ID again creates no duplicate.
                 if not is_retry and self._renew():
                     continue
-                if isinstance(error, DatabaseError):
+                if isinstance(error, DatabaseError | self._connect_error):
                     translated = unavailable_error(error, self)
                     # The first try may have committed before the connection was lost.
                     translated.may_have_committed = is_retry

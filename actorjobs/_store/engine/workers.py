@@ -14,7 +14,7 @@ from actorjobs._store.schema.columns import MICROSECOND
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
 from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
-from actorjobs._support.lease import DEFAULT_LEASE
+from actorjobs._support.lease import DEFAULT_LEASE, MAX_LEASE
 
 _LOCK_INFO_KEY = "locked name"
 MAX_LEADERS = 3
@@ -226,6 +226,8 @@ _INFO_COLUMNS = (
 
 def _row_to_worker(row: Row) -> WorkerInfo:
     row, _ = sanitize_row(workers, row)
+    if not 0 < (row["lease"] or 0) <= MAX_LEASE:  # A corrupt lease must not keep a dead worker's runs forever.
+        row = {**row, "lease": DEFAULT_LEASE}
     return WorkerInfo(
         **{name: row[name] for name in _INFO_COLUMNS},
         is_dead=row["died_at"] is not None,

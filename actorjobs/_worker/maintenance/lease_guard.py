@@ -13,10 +13,12 @@ from actorjobs._engine.pool import Pool
 from actorjobs._model.run import CancelReason
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._worker.heartbeat import EXIT_STUCK
-from actorjobs._worker.lease import Lease, OverdueCheck
+from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
+
+_CANCELING = 'Canceling running handlers, except those with on_lease_loss="continue".'
 
 
 class LeaseGuard:
@@ -27,7 +29,6 @@ class LeaseGuard:
         self._pools = pools
         self._executor = executor
         self._is_overdue = False
-        self._overdue = OverdueCheck(lease)
         self._watchdog: threading.Thread | None = None
 
     @property
@@ -36,7 +37,7 @@ class LeaseGuard:
 
     def declared_dead(self, owner: str) -> None:
         """Cancel the attempts that were claimed under a revoked lease."""
-        logger.error("Worker %s was declared dead. Canceling its runs and continuing under a new ID.", owner)
+        logger.error("Worker %s was declared dead, and continues under a new ID. %s", owner, _CANCELING)
         for attempt in list(self._executor.running.values()):
             if attempt.claim.owner == owner:
                 attempt.cancel(CancelReason.LOST)
@@ -60,10 +61,9 @@ class LeaseGuard:
 
     def _exit_if_overdue(self) -> None:
         timing = self._lease.timing
-        overdue = OverdueCheck(self._lease)
-        while self._executor.running or not all(pool.is_idle for pool in self._pools):
+        while self._lease.timing == timing and (self._executor.running or not all(p.is_idle for p in self._pools)):
             attempts = list(self._executor.running.values())
-            if overdue.read() >= timing.abandon_after and any(attempt.is_executing for attempt in attempts):
+            if self._lease.overdue() >= timing.abandon_after and any(attempt.is_executing for attempt in attempts):
                 logger.critical("The lease expired during shutdown while handlers were still running. Exiting.")
                 stop_subprocesses(0)
                 os._exit(EXIT_STUCK)
@@ -71,12 +71,12 @@ class LeaseGuard:
 
     async def _check(self) -> float:
         timing = self._lease.timing
-        age = self._overdue.read()
+        age = self._lease.overdue()
         was_overdue = self._is_overdue
         self._is_overdue = age >= timing.cancel_after
         if self._is_overdue and self._executor.running:
             if not was_overdue:
-                logger.error("The lease has not been renewed for %.1f s. Canceling running handlers.", age)
+                logger.error("The lease has not been renewed for %.1f s. %s", age, _CANCELING)
             cancel_work(self._pools, self._executor, CancelReason.LOST)
         if age >= timing.abandon_after:
             self._lease.surrender()

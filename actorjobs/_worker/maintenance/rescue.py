@@ -166,8 +166,9 @@ def rescue_settlements(lost: Sequence[Claim], workers: Sequence[WorkerInfo]) -> 
     for owner, group in groupby(sorted(lost, key=lambda claim: claim.owner), key=lambda claim: claim.owner):
         claims = list(group)
         suspects = _find_suspects(claims, workers_by_id.get(owner))
+        prime_suspect = _find_prime_suspect([claim for claim in claims if claim.run_id in suspects])
         settlements += [
-            lost_settlement(claim, counts=claim.run_id in suspects, is_sole_suspect=len(suspects) == 1)
+            lost_settlement(claim, counts=claim.run_id in suspects, is_prime_suspect=claim is prime_suspect)
             for claim in claims
         ]
     return settlements
@@ -186,10 +187,21 @@ def _find_suspects(claims: Sequence[Claim], worker: WorkerInfo | None) -> set[st
     return {claim.run_id for claim in claims}
 
 
-def lost_settlement(claim: Claim, *, counts: bool = True, is_sole_suspect: bool = False) -> Settlement:
+def _find_prime_suspect(suspects: Sequence[Claim]) -> Claim | None:
+    """Return the suspect that was claimed after all others, if there is one.
+
+    If that is a poison candidate, the others were too long-running for it to wait for,
+    so they had run for a long time without a crash.
+    """
+    latest = max((claim.claimed_at for claim in suspects), default=None)
+    newest = [claim for claim in suspects if claim.claimed_at == latest]
+    return newest[0] if len(newest) == 1 else None
+
+
+def lost_settlement(claim: Claim, *, counts: bool = True, is_prime_suspect: bool = False) -> Settlement:
     """Return the settlement for an attempt whose worker died."""
     error = ErrorInfo(name="WorkerLost", message=f"Worker {claim.owner} died or lost its lease during the attempt.")
-    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_sole_suspect=is_sole_suspect))
+    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_prime_suspect=is_prime_suspect))
     return Settlement(claim=claim, outcome=Outcome.LOST, decision=decision, error=error)
 
 

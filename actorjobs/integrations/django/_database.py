@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
 
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.sql.database import aborted_error
@@ -70,6 +70,7 @@ def external_database(alias: str) -> ExternalDatabase:
         partial(_renew, alias),
         partial(_after_commit, alias),
         partial(_guard_commit, alias),
+        OperationalError,
     )
 
 

@@ -17,7 +17,7 @@ from tests.cli.test_cli import children_of, wait_for
 pytestmark = pytest.mark.long
 
 APP = """
-    import asyncio, atexit, os, signal, tempfile, threading
+    import asyncio, atexit, os, signal, subprocess, tempfile, threading
     import actorjobs as aj
 
     cwd = os.getcwd()  # pytest imports this too, and has changed directory by the time it exits.
@@ -51,10 +51,23 @@ APP = """
     @aj.job("supervisor:freeze", queue="work")
     async def freeze(ctx: aj.JobContext) -> None:
         record_pid("freezes")
+        assert subprocess.check_output("cat") == b""  # It must not read the supervisor's pings.
         if ctx.attempt <= 2:
+            subprocess.Popen(["sleep", "3600"])  # The test reads the output until this exits too.
             os.kill(os.getpid(), signal.SIGSTOP)
 
-    runtime = aj.Runtime(jobs=[freeze, grow, write], grace=20)
+    @aj.job("supervisor:exhaust", queue="work")
+    async def exhaust() -> None:
+        kept.append(b"x" * 250_000_000)
+        while not runtime._session.worker.lease.is_draining:
+            await asyncio.sleep(0.01)
+        for _ in range(2):  # The second heartbeat was certainly sent after the shutdown began.
+            before = await runtime.store.workers.list()
+            while await runtime.store.workers.list() == before:
+                await asyncio.sleep(0.1)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    runtime = aj.Runtime(jobs=[exhaust, freeze, grow, write], grace=20)
 """
 
 
@@ -181,6 +194,14 @@ def test_process_over_the_memory_limit_is_replaced_after_its_runs_finish(shell: 
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
     assert results[0] != results[1]
+
+
+def test_run_that_exhausts_memory_during_the_restart_is_charged(shell: Shell, cli: Cli) -> None:
+    write_app(shell)
+    shell.start("worker", "--max-memory", "250")
+    run_id = cli.json("dispatch", "supervisor:exhaust", "{}")["id"]
+    wait_for(lambda: cli.json("runs", "show", run_id)["run"]["attempt"] > 1)
+    assert cli.json("runs", "show", run_id)["run"]["lost_attempts"] > 0
 
 
 def test_forked_processes_have_independent_random_numbers() -> None:

@@ -123,6 +123,14 @@ class Failures(TransactionTestCase):
         with pytest.raises(aj.StoreUnavailable, match="locked by another transaction"):
             self.fail_dispatch()
 
+    def test_failure_to_connect_is_translated(self) -> None:
+        own = connections["default"]
+        self.addCleanup(connections.__setitem__, "default", own)
+        connections["default"] = own.copy()
+        connections["default"].settings_dict["PORT"] = 1
+        with pytest.raises(aj.StoreUnavailable):
+            double.dispatch_sync(1)
+
     def test_autocommit_continues(self) -> None:
         self.catch_failure()
         assert get_state(double.dispatch_sync(1).id) is not None

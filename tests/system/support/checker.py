@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._model.lifecycle import SOLE_POISON_THRESHOLD
+from actorjobs._model.lifecycle import PRIME_SUSPECT_THRESHOLD
 
 TERMINAL = {aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.CANCELED, aj.RunState.EXPIRED}
 CLOCK_SLACK_SECONDS = 0.05
@@ -140,7 +140,7 @@ def _check_outcomes(
         yield f"{run.id}: {run.state} with succeeded attempts {succeeded}"
     if succeeded and (run.result != f"{run.id}/{succeeded[0]}" or not run_effects.get(succeeded[0], Effects()).ended):
         yield f"{run.id}: result {run.result!r} is not what attempt {succeeded[0]} returned"
-    if run.reason == "poison" and len(_lost_attempts(attempts)) < SOLE_POISON_THRESHOLD:
+    if run.reason == "poison" and len(_lost_attempts(attempts)) < PRIME_SUSPECT_THRESHOLD:
         yield f"{run.id}: dead-lettered as poison after {[a.outcome for a in attempts]}"
     if dispatch.kind == "killer" and (run.state, run.reason) != (aj.RunState.DEAD_LETTERED, "poison"):
         yield f"{run.id}: a killer ended as {run.state} ({run.reason})"
