@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter
 from types import MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, ParamSpec, cast, dataclass_transform
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NoReturn, ParamSpec, cast, dataclass_transform
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
@@ -430,6 +430,28 @@ _RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("_
 
 
 add_dispatch_hints(Job)  # After `_RESERVED`, so that subclasses can use these names.
+
+
+class _DispatchMethod(classmethod):  # type: ignore[type-arg]  # pyright: ignore[reportMissingTypeArgument]
+    """A class method that rejects an instance, whose constructor arguments it would ignore."""
+
+    def __get__(self, instance: Any, owner: Any = None) -> Any:
+        method: Any = super().__get__(instance, owner)  # pyright: ignore[reportUnknownMemberType]
+        if instance is None or not dataclasses.fields(instance):
+            return method
+
+        def reject(*_args: Any, **_kwargs: Any) -> NoReturn:
+            job = type(instance).__name__
+            raise InvalidOption(
+                f"Expected {method.__name__}() to be called on the class, got an instance of {job}. "
+                f"To pass constructor arguments, use {job}.build(...) instead of {job}(...)."
+            )
+
+        return reject
+
+
+for _name in ("dispatch", "dispatch_sync", "dispatch_to", "envelope", "envelopes", "options", "schedule", "step"):
+    setattr(Job, _name, _DispatchMethod(Job.__dict__[_name].__func__))
 
 
 def get_class_definition(cls: type[Job[Any, Any, Any]]) -> Definition:

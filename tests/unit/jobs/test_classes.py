@@ -244,6 +244,12 @@ def test_job_class_can_be_instantiated_directly() -> None:
         BuildReport("fr")  # type: ignore[misc]
 
 
+@pytest.mark.parametrize("method", ["dispatch", "dispatch_sync", "envelope", "options", "step"])
+def test_dispatching_an_instance_is_rejected(method: str) -> None:
+    with pytest.raises(InvalidOption, match=r"use BuildReport\.build"):
+        getattr(BuildReport(locale="fr"), method)(ReportRef(id=1))
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
