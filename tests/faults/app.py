@@ -14,6 +14,7 @@ FAULTS_CLOCK         The offset of the wall clock, in seconds.
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import json
 import os
 import signal
@@ -78,10 +79,15 @@ async def work(payload: Work, ctx: aj.JobContext) -> str:
 
 @aj.job("faults:uninterruptible", queue="work")
 def uninterruptible(ctx: aj.JobContext) -> None:
-    """Keep working in a thread for as long as the first attempt's process lives."""
+    """Keep working in a thread for as long as the first attempt's process lives.
+
+    Creating the file `hold-gil` makes it block every thread.
+    """
     log_effect("start", ctx)
     while ctx.attempt == 1:
         time.sleep(0.02)
+        if (effects / "hold-gil").exists():
+            ctypes.PyDLL(None).sleep(3600)
         log_effect("tick", ctx)
 
 

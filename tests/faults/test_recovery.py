@@ -50,11 +50,16 @@ async def test_run_resumes_soon_after_a_draining_worker_is_killed(bench: Bench) 
 
 
 @needs_root
-async def test_disconnected_draining_worker_exits_before_its_run_resumes(bench: Bench, store_proxy: Proxy) -> None:
+@pytest.mark.parametrize("holds_gil", [False, True])
+async def test_disconnected_draining_worker_exits_before_its_run_resumes(
+    bench: Bench, store_proxy: Proxy, holds_gil: bool
+) -> None:
     process, run_id = await start_draining(bench, store_proxy.url)
+    if holds_gil:
+        (bench.effects_directory / "hold-gil").touch()
     store_proxy.refuse()
     store_proxy.reset()
-    assert await asyncio.wait_for(process.wait(), TIMEOUT) == EXIT_STUCK
+    assert await asyncio.wait_for(process.wait(), TIMEOUT) in (EXIT_STUCK, 1)  # Either watchdog may be first.
     await bench.client.runs.wait(run_id, timeout=TIMEOUT)
     attempts = bench.effects()[run_id]
     assert attempts[1].last < attempts[2].started[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import os
 import threading
@@ -18,6 +19,7 @@ from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
 
+_STDERR = 2
 _CANCELING = 'Canceling running handlers, except those with on_lease_loss="continue".'
 
 
@@ -62,12 +64,18 @@ class LeaseGuard:
     def _exit_if_overdue(self) -> None:
         timing = self._lease.timing
         while self._lease.timing == timing and (self._executor.running or not all(p.is_idle for p in self._pools)):
-            attempts = list(self._executor.running.values())
-            if self._lease.overdue() >= timing.abandon_after and any(attempt.is_executing for attempt in attempts):
+            age = self._lease.age
+            if not any(attempt.is_executing for attempt in list(self._executor.running.values())):
+                faulthandler.cancel_dump_traceback_later()
+            elif age < timing.abandon_after:
+                # This thread cannot run while a handler holds the GIL, but faulthandler's timer can.
+                faulthandler.dump_traceback_later(timing.seconds - age, exit=True, file=_STDERR)
+            else:
                 logger.critical("The lease expired during shutdown while handlers were still running. Exiting.")
                 stop_subprocesses(0)
                 os._exit(EXIT_STUCK)
             time.sleep(timing.check_interval / 2)
+        faulthandler.cancel_dump_traceback_later()
 
     async def _check(self) -> float:
         timing = self._lease.timing

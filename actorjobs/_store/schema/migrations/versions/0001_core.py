@@ -3,6 +3,7 @@
 # Alembic logs the docstring above. A released migration never changes, so this module
 # imports nothing from actorjobs. See docs/dev/compatibility.md.
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -73,7 +74,8 @@ class _Blob(UserDefinedType[bytes]):
         return f"BLOB CHECK ({name} IS NULL OR (typeof({name}) = 'blob' AND length({name}) = {self.size}))"
 
 
-class _Types(NamedTuple):
+@dataclass(frozen=True)
+class _Types:
     """The column types and table options of one database."""
 
     string: Callable[[int], TypeEngine[Any]]
