@@ -93,7 +93,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
     services.notifier.listener = poller.listener
     maintenance.add(
         guard.task,
-        reconcile_task(services, lease, maintenance, executor, pools),
+        reconcile_task(services, lease, maintenance, executor, [pool.load for pool in pools]),
         rescue_task(services, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
         poller.task,
         options.scheduler.task,

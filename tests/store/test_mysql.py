@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from random import Random
@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, create_engine, inspect, text
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import DataError, PendingRollbackError
+from sqlalchemy.exc import DataError, OperationalError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -679,7 +679,12 @@ async def test_concurrent_keyed_inserts_all_complete(stores: Stores, mariadb_url
 async def _kill_all(admin: AsyncEngine) -> int:
     async with admin.connect() as connection:
         query = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-        ids = (await connection.execute(text(query))).scalars().all()
+        ids: Sequence[int] = ()
+        async for _ in polling():
+            # MySQL fails this query (error 3854) while another session's statement contains binary data.
+            with suppress(OperationalError):
+                ids = (await connection.execute(text(query))).scalars().all()
+                break
         for connection_id in ids:
             with suppress(Exception):  # The connection may already be closed.
                 await connection.execute(text(f"KILL {int(connection_id)}"))

@@ -86,11 +86,10 @@ def exit_status(code: int) -> int:
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     """Perform runs until a signal arrives, and return the exit status."""
     notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
-    parent_pipe = _take_parent_pipe()
     needs_fork_server = any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
     # Fork before telemetry and the runtime start threads and open connections.
     with prefork() if needs_fork_server else nullcontext():
-        return _run_worker(runtime, options, notifier, parent_pipe)
+        return _run_worker(runtime, options, notifier, _take_parent_pipe())
 
 
 def _take_parent_pipe() -> int | None:

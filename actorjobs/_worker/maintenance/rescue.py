@@ -11,7 +11,7 @@ from functools import partial
 from itertools import groupby
 
 from actorjobs._engine.executor import Executor, previous_attempt
-from actorjobs._engine.pool import Pool
+from actorjobs._engine.fetcher import Load
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import AttemptResult, decide
@@ -46,12 +46,12 @@ def rescue_task(
 
 
 def reconcile_task(
-    services: Services, lease: Lease, maintenance: Maintenance, executor: Executor, pools: Sequence[Pool]
+    services: Services, lease: Lease, maintenance: Maintenance, executor: Executor, loads: Sequence[Load]
 ) -> MaintenanceTask:
     reconciler = Reconciler(services, lease)
 
     def running() -> dict[str, int]:
-        return {run_id: attempt for pool in pools for run_id, attempt in pool.load.claimed.items()}
+        return {run_id: attempt for load in loads for run_id, attempt in load.claimed.items()}
 
     async def run() -> None:
         if executor.running or maintenance.may_have_work("reconcile"):
@@ -193,7 +193,7 @@ def _find_prime_suspect(suspects: Sequence[Claim]) -> Claim | None:
     If that is a poison candidate, the others were too long-running for it to wait for,
     so they had run for a long time without a crash.
     """
-    latest = max((claim.claimed_at for claim in suspects), default=None)
+    latest = max(filter(None, (claim.claimed_at for claim in suspects)), default=None)  # A corrupt row has none.
     newest = [claim for claim in suspects if claim.claimed_at == latest]
     return newest[0] if len(newest) == 1 else None
 
