@@ -93,7 +93,7 @@ async def send_heartbeat(
 async def begin_lease(store: Store, lease: Lease) -> None:
     """Register this process under a new owner ID."""
     lock = LockFile(new_owner_id())
-    worker = replace(new_worker(lock.path), lease=lease.timing.seconds, is_draining=lease.is_draining)
+    worker = replace(new_worker(lock.path), lease=lease.timing.seconds, is_draining=lease.reports_draining)
     try:
         await store.workers.register(worker)
     except BaseException:
@@ -328,8 +328,7 @@ class Heartbeat:
     async def _try_heartbeat(self, store: Store, seconds: float) -> bool:
         lag = max(self._loop_lag, self._current_lag())
         self._loop_lag = 0.0
-        # Other workers do not blame the runs of a draining worker for its death.
-        is_draining = self._lease.is_draining and not self._lease.is_over_memory
+        is_draining = self._lease.reports_draining
 
         async def send(owner: str) -> int | None:
             return await self._write(

@@ -82,6 +82,15 @@ class Lease:
         """
 
     @property
+    def reports_draining(self) -> bool:
+        """Whether other workers are told that this worker is draining.
+
+        They then do not blame its runs if it dies. A restart for memory use is not
+        reported, because a run may be its cause.
+        """
+        return self.is_draining and not self.is_over_memory
+
+    @property
     def is_leader(self) -> bool:
         """Whether this worker runs the leader-only maintenance tasks."""
         return self.rank == 0

@@ -88,6 +88,16 @@ async def test_worker_declared_dead_continues_under_a_new_id(store: Store) -> No
     lease.end()
 
 
+@pytest.mark.parametrize("is_over_memory", [False, True])
+async def test_new_lease_reports_draining_unless_over_memory(store: Store, is_over_memory: bool) -> None:
+    lease = Lease(clock=aj.SystemClock())
+    lease.is_draining = True
+    lease.is_over_memory = is_over_memory
+    await begin_lease(store, lease)
+    assert [worker.is_draining for worker in await store.workers.list()] == [not is_over_memory]
+    lease.end()
+
+
 def new_heartbeat(open_store: OpenStore) -> Heartbeat:
     clock = aj.SystemClock()
     return Heartbeat(
