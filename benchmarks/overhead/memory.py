@@ -1,6 +1,6 @@
-"""Compare a worker's memory use with that of an older build.
+"""Measure a worker's memory use, and optionally compare it with an older build.
 
-    python -m benchmarks.overhead.memory [--against 2ae75b0] [--processes 1 8] [--runs 5000] [--repeat 1]
+    python -m benchmarks.overhead.memory [--against COMMIT] [--processes 1 8] [--runs 5000] [--repeat 1]
 
 A small application runs on SQLite, and on RabbitMQ with PostgreSQL. Each result is the
 proportional set size of all worker processes after `--runs` runs per process, so shared
@@ -39,17 +39,19 @@ def megabytes(system: System, runs: int) -> float:
 def compare(name: str, args: argparse.Namespace) -> None:
     """Print one line per process count, measuring the builds alternately."""
     for processes in args.processes:
-        results: dict[str, list[float]] = {name: [], f"{name}@{args.against}": []}
-        for build in list(results) * args.repeat:
+        builds = [name] if args.against is None else [name, f"{name}@{args.against}"]
+        results: dict[str, list[float]] = {build: [] for build in builds}
+        for build in builds * args.repeat:
             if (system := find_system(build)) is not None:
                 results[build].append(megabytes(replace(system, processes=processes), args.runs))
-        new, old = (median(values) for values in results.values())
-        print(f"{name} x{processes}: {new:.0f} MB, {args.against} {old:.0f} MB ({new / old:.0%})", flush=True)
+        new, *older = (median(values) for values in results.values())
+        comparison = "".join(f", {args.against} {old:.0f} MB ({new / old:.0%})" for old in older)
+        print(f"{name} x{processes}: {new:.0f} MB{comparison}", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--against", default="2ae75b0", help="the commit of the older build")
+    parser.add_argument("--against", metavar="COMMIT", help="an earlier commit to compare with")
     parser.add_argument("--processes", type=positive_int, nargs="+", default=[1, 8])
     parser.add_argument("--runs", type=positive_int, default=5000)
     parser.add_argument("--repeat", type=positive_int, default=1)
