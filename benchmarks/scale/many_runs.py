@@ -106,7 +106,11 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
             flush=True,
         )
         oldest = (await runtime._session.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
-        await timed("find the oldest run by ID suffix", lambda: runtime.runs.find(oldest[-12:]))
+        label = "find the oldest run by ID suffix"
+        try:
+            await timed(label, lambda: runtime.runs.find(oldest[-12:]))
+        except aj.InvalidOption as error:  # In a very large store, the search reaches its time limit.
+            print_line(f"  {label:<34} {error}")
         await timed("counts", runtime.runs.counts)
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
         await timed("count_by_state", runtime.runs.count_by_state)

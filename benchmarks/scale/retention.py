@@ -6,12 +6,13 @@ import asyncio
 import statistics
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 
-from sqlalchemy import text
+from sqlalchemy import func, select, text
 
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
-from actorjobs._store.schema.tables import ENDED_SQL
+from actorjobs._store.schema import tables
 from actorjobs._support.clock import SystemClock
 from actorjobs._worker.maintenance.retention import PURGE_LIMIT
 from benchmarks.harness.fixtures import CHUNK, add
@@ -21,9 +22,9 @@ from benchmarks.harness.trial import Trial
 from benchmarks.harness.workloads import BULK, measure_drain
 from benchmarks.systems import System
 
-RETENTION_SETTINGS = {"ACTORJOBS_KEEP_SUCCEEDED": "3600"}
-"""A retention period that all runs from before the drain have exceeded."""
-_OLD = f"SELECT count(*) FROM actorjobs_runs WHERE {ENDED_SQL} AND state = 'succeeded'"
+RETENTION = timedelta(hours=1)
+"""A retention period that the runs from `fill` have exceeded, and the drained runs have not."""
+RETENTION_SETTINGS = {"ACTORJOBS_KEEP_SUCCEEDED": str(RETENTION.seconds)}
 _BYTES = (
     "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname IN ('actorjobs_runs', 'actorjobs_attempts')"
 )
@@ -38,7 +39,7 @@ def compare_drains(full: Trial, runs: int, repeat: int) -> None:
         started_at = time.monotonic()
         rate = _drain_some(full, runs, RETENTION_SETTINGS)
         seconds = time.monotonic() - started_at
-        deleted.append((before + runs - _count_old_runs(full)) / seconds)
+        deleted.append((before - _count_old_runs(full)) / seconds)
         return rate
 
     cases: dict[str, Callable[[], float]] = {
@@ -76,25 +77,28 @@ async def replace_old_runs(store: Store, namespace: str, runs: int) -> tuple[flo
     Returns:
         The size of the tables and their indexes in bytes, before and after.
     """
-    before = await _query_number(store, _BYTES)
+    before = await _table_size(store)
     for low in range(runs, runs + runs // 2, CHUNK):
         await add(store.engine, low, low + CHUNK, namespace=namespace)
         deleted = 0
         while deleted < CHUNK:
-            deleted += (await store.retention.purge({RunState.SUCCEEDED: 3600.0}, PURGE_LIMIT)).deleted
-    return before, await _query_number(store, _BYTES)
+            deleted += (await store.retention.purge({RunState.SUCCEEDED: RETENTION.seconds}, PURGE_LIMIT)).deleted
+    return before, await _table_size(store)
 
 
-async def _query_number(store: Store, query: str) -> float:
+async def _table_size(store: Store) -> float:
     async with store.engine.connect() as connection:
-        return float((await connection.execute(text(query))).scalar_one())
+        return float((await connection.execute(text(_BYTES))).scalar_one())
 
 
-def _count_old_runs(trial: Trial) -> float:
-    async def count() -> float:
+def _count_old_runs(trial: Trial) -> int:
+    query = select(func.count()).where(tables.runs.c.finished_at < datetime.now(UTC) - RETENTION)
+
+    async def count() -> int:
         store = await open_store(trial.plan.database, namespace=trial.plan.name, clock=SystemClock())
         try:
-            return await _query_number(store, _OLD)
+            async with store.engine.connect() as connection:
+                return (await connection.execute(query)).scalar_one()
         finally:
             await store.close()
 
