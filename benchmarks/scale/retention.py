@@ -22,9 +22,9 @@ from benchmarks.harness.trial import Trial
 from benchmarks.harness.workloads import BULK, measure_drain
 from benchmarks.systems import System
 
-RETENTION = timedelta(hours=1)
+RETENTION_SECONDS = 3600
 """A retention period that the runs from `fill` have exceeded, and the drained runs have not."""
-RETENTION_SETTINGS = {"ACTORJOBS_KEEP_SUCCEEDED": str(RETENTION.seconds)}
+RETENTION_SETTINGS = {"ACTORJOBS_KEEP_SUCCEEDED": str(RETENTION_SECONDS)}
 _BYTES = (
     "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname IN ('actorjobs_runs', 'actorjobs_attempts')"
 )
@@ -82,7 +82,7 @@ async def replace_old_runs(store: Store, namespace: str, runs: int) -> tuple[flo
         await add(store.engine, low, low + CHUNK, namespace=namespace)
         deleted = 0
         while deleted < CHUNK:
-            deleted += (await store.retention.purge({RunState.SUCCEEDED: RETENTION.seconds}, PURGE_LIMIT)).deleted
+            deleted += (await store.retention.purge({RunState.SUCCEEDED: RETENTION_SECONDS}, PURGE_LIMIT)).deleted
     return before, await _table_size(store)
 
 
@@ -92,7 +92,8 @@ async def _table_size(store: Store) -> float:
 
 
 def _count_old_runs(trial: Trial) -> int:
-    query = select(func.count()).where(tables.runs.c.finished_at < datetime.now(UTC) - RETENTION)
+    cutoff = datetime.now(UTC) - timedelta(seconds=RETENTION_SECONDS)
+    query = select(func.count()).where(tables.runs.c.finished_at < cutoff)
 
     async def count() -> int:
         store = await open_store(trial.plan.database, namespace=trial.plan.name, clock=SystemClock())
