@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
@@ -50,9 +51,11 @@ class AttemptFilter(logging.Filter):
         context = running_context()
         if context is not None:
             values: dict[str, Any] = {name: getattr(context, name, None) for name in FIELDS}
-            span_context = trace.get_current_span().get_span_context()
-            is_same_trace = span_context.is_valid and f"{span_context.trace_id:032x}" == context.trace_id
-            values["span_id"] = f"{span_context.span_id:016x}" if is_same_trace else (context.traceparent or "")[36:52]
+            values["span_id"] = (context.traceparent or "")[36:52]
+            with suppress(Exception):  # Logging the provider's failure would call this filter again.
+                span_context = trace.get_current_span().get_span_context()
+                if span_context.is_valid and f"{span_context.trace_id:032x}" == context.trace_id:
+                    values["span_id"] = f"{span_context.span_id:016x}"
             for name, value in values.items():
                 if value is not None and getattr(record, name, None) is None:
                     setattr(record, name, value)

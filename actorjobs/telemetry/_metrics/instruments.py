@@ -6,14 +6,15 @@ calling an instrument for every run. Gauges are read the same way.
 
 from __future__ import annotations
 
+import logging
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from importlib.metadata import PackageNotFoundError
-from inspect import signature
-from typing import Any, Final, TypeAlias
-from weakref import WeakKeyDictionary
+from typing import Final, TypeAlias
 
-from opentelemetry.metrics import CallbackOptions, Histogram, Meter, MeterProvider, Observation, get_meter_provider
+from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observation, get_meter_provider
 
 from actorjobs._support.version import installed_version
 from actorjobs.telemetry._conventions import SCHEMA_URL, SCOPE
@@ -21,15 +22,10 @@ from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric
 
 __all__ = ["MeterProvider", "Meters", "Reading", "Values", "get_meters"]
 
+logger = logging.getLogger("actorjobs.telemetry")
+
 MAX_SERIES: Final = 2000
 """The SDK's default cardinality limit. Further series share one overflow series."""
-
-_BOUNDS: Final = "explicit_bucket_boundaries_advisory"
-_SUPPORTS_BOUNDS: Final = _BOUNDS in signature(Meter.create_histogram).parameters
-"""Whether histograms accept bucket boundaries, which requires OpenTelemetry 1.30.
-
-Older versions use the SDK's default buckets unless a view overrides them.
-"""
 
 Values: TypeAlias = tuple[str | None, ...]
 """A metric's attribute values in catalog order. `None` omits an attribute."""
@@ -78,12 +74,23 @@ class _Counter:
 
 
 class _Histogram:
-    def __init__(self, metric: Metric, histogram: Histogram) -> None:
+    def __init__(self, metric: Metric, meter: Meter) -> None:
         self._series = _Series(metric)
-        self._histogram = histogram
+        self._name = metric.name
+        self._has_failed = False
+        create = partial(meter.create_histogram, metric.name, metric.unit, metric.description)
+        try:
+            self._histogram = create(explicit_bucket_boundaries_advisory=metric.bounds)
+        except TypeError:  # The provider implements a version of the API before 1.30.
+            self._histogram = create()
 
     def record(self, seconds: float, values: Values) -> None:
-        self._histogram.record(seconds, self._series.attributes(values))
+        try:
+            self._histogram.record(seconds, self._series.attributes(values))
+        except Exception:
+            if not self._has_failed:
+                logger.exception("Failed to record metric %s. Further failures are not logged.", self._name)
+            self._has_failed = True
 
 
 class Meters:
@@ -104,9 +111,7 @@ class Meters:
         description = metric.description
         match metric.kind:
             case InstrumentKind.HISTOGRAM:
-                bounds: Any = {_BOUNDS: metric.bounds} if _SUPPORTS_BOUNDS else {}
-                histogram = meter.create_histogram(name, metric.unit, description, **bounds)
-                self._durations[metric] = _Histogram(metric, histogram)
+                self._durations[metric] = _Histogram(metric, meter)
             case InstrumentKind.COUNTER:
                 count = _Counter(metric)
                 self._counts[metric] = count
@@ -153,23 +158,41 @@ def _add(left: float, right: float) -> float:
 
 
 _lock = threading.Lock()
-_meters: WeakKeyDictionary[MeterProvider, Meters] = WeakKeyDictionary()
+_meters: dict[int, tuple[Meters, object]] = {}
+"""The instruments by provider ID, because a provider need not be hashable."""
 
 
 def get_meters(provider: MeterProvider | None) -> Meters | None:
     """Return the instruments of this provider, or of the global provider.
 
-    Return `None` if no SDK is configured. A runtime calls this when it opens.
+    Return `None` if no SDK is configured or the provider fails. A runtime calls this
+    when it opens.
     """
-    provider = provider or get_meter_provider()
+    try:
+        return _get_or_create_meters(get_meter_provider() if provider is None else provider)
+    except Exception:
+        logger.exception("The meter provider failed, so this runtime will not report metrics")
+        return None
+
+
+def _get_or_create_meters(provider: MeterProvider) -> Meters | None:
+    key = id(provider)
     with _lock:
-        if provider not in _meters:
+        if key not in _meters:
             meter = provider.get_meter(SCOPE, _version(), schema_url=SCHEMA_URL)
             if type(meter).__module__.startswith("opentelemetry.metrics"):
                 # This is the API's no-op provider.
                 return None
-            _meters[provider] = Meters(meter)
-        return _meters[provider]
+            _meters[key] = Meters(meter), _reserve_id(provider)
+        return _meters[key][0]
+
+
+def _reserve_id(provider: MeterProvider) -> object:
+    """Return an object that keeps another provider from inheriting this one's entry."""
+    try:
+        return weakref.finalize(provider, _meters.pop, id(provider), None)
+    except TypeError:  # It does not support weak references.
+        return provider
 
 
 def _version() -> str | None:

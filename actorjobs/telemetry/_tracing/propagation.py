@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from typing import Final, NamedTuple
@@ -63,7 +63,7 @@ class CreationContext:
         self.parent_context = Context()
         self.links: list[Link] = []
         if baggage_header:
-            self.parent_context = propagator().extract({"baggage": baggage_header}, context=self.parent_context)
+            self.parent_context = _extract({"baggage": baggage_header}, self.parent_context)
         dispatch = parse_traceparent(traceparent, state)
         self.depth = 0
         if dispatch is not None and member.relation in (None, "parent") and continuations <= MAX_CONTINUATIONS:
@@ -75,12 +75,33 @@ class CreationContext:
         self.links += build_links(member)
 
 
+def read_span_context(span: trace.Span) -> SpanContext:
+    """Return a span's context, or the invalid context if its provider fails."""
+    try:
+        span_context = span.get_span_context()
+        return span_context if span_context.is_valid else trace.INVALID_SPAN_CONTEXT
+    except Exception:
+        logger.exception("Failed to read a span's context")
+        return trace.INVALID_SPAN_CONTEXT
+
+
+def _extract(headers: Mapping[str, str], parent: Context) -> Context:
+    try:
+        return propagator().extract(headers, context=parent)
+    except Exception:
+        logger.exception("Failed to extract a trace context")
+        return parent
+
+
 def inject_context() -> Mapping[str, str] | None:
     """Return the current context as W3C headers, or `None` if there is no span."""
-    span_context = trace.get_current_span().get_span_context()
+    span_context = read_span_context(trace.get_current_span())
     if not span_context.is_valid:
         return None
-    parts = {"tracestate": tracestate.other_members(span_context.trace_state.to_header()), "baggage": current_baggage()}
+    parts = {
+        "tracestate": tracestate.other_members((span_context.trace_state or TraceState()).to_header()),
+        "baggage": current_baggage(),
+    }
     running = lineage.get()
     if running is not None:
         parts[_LINEAGE_HEADER] = f"{running.depth} {running.job}"
@@ -102,13 +123,14 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
     Header names must be lowercase. If a span is already current, this does nothing,
     because an instrumentation has read the headers.
     """
-    if trace.get_current_span().get_span_context().is_valid:
+    if read_span_context(trace.get_current_span()).is_valid:
         yield
         return
     # With OTEL_PROPAGATORS=none, this returns the context unchanged.
-    extracted = propagator().extract(headers, context=context.get_current())
+    extracted = _extract(headers, context.get_current())
     fields: dict[str, str] = {}
-    W3C.inject(fields, extracted)
+    with suppress(Exception):  # `read_span_context` has logged the failure of the current span.
+        W3C.inject(fields, extracted)
     foreign_state = tracestate.other_members(fields.pop("tracestate", None))
     if foreign_state is not None:
         # An external caller must not control how runs relate to their dispatch.
@@ -151,7 +173,10 @@ def current_baggage() -> str | None:
     if not baggage.get_all():
         return None
     headers: dict[str, str] = {}
-    propagator().inject(headers)  # pyright: ignore[reportArgumentType]  # The default setter accepts any mapping.
+    try:
+        propagator().inject(headers)  # pyright: ignore[reportArgumentType]  # The default setter accepts any mapping.
+    except Exception:
+        logger.exception("Failed to inject baggage")
     text = headers.get("baggage")
     return text if text and len(text) <= MAX_BAGGAGE_LENGTH else None
 

@@ -1,6 +1,6 @@
 """Create spans: `send {job}` for a dispatch, and `process {job}` for an attempt.
 
-Without an SDK, tracing costs almost nothing. Errors in span processors are logged and
+Without an SDK, tracing costs almost nothing. Errors in the provider are logged and
 do not affect runs.
 """
 
@@ -91,7 +91,10 @@ class Tracer:
 
     def mark_existing(self, result: Accepted) -> None:
         """Record on the current dispatch span that the run already existed."""
-        trace.get_current_span().set_attributes({names.RUN_ID: result.run_id, names.RUN_EXISTING: True})
+        try:
+            trace.get_current_span().set_attributes({names.RUN_ID: result.run_id, names.RUN_EXISTING: True})
+        except Exception:
+            logger.exception("Failed to update a dispatch span")
 
     def attempt(self, claim: Claim, *, actor: str | None, previous: Attempt | None = None) -> AttemptSpan:
         """Start the span of an attempt.
@@ -143,16 +146,27 @@ class Tracer:
             span = self._tracer.start_span(f"step {prefix}", attributes={names.STEP: name})
         except Exception:
             logger.exception("Failed to start a step span")
-        with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
-            try:
-                yield
-            except Exception as error:
-                # Omit the message here. The attempt span records it with secrets
-                # redacted.
-                if not isinstance(error, FlowControl):
-                    span.set_status(StatusCode.ERROR)
-                    span.set_attribute(names.ERROR_TYPE, type(error).__qualname__)
-                raise
+        error_type = None
+        token = context.attach(trace.set_span_in_context(span))
+        try:
+            yield
+        except Exception as error:
+            error_type = None if isinstance(error, FlowControl) else type(error).__qualname__
+            raise
+        finally:
+            context.detach(token)
+            _end_step(span, error_type)
+
+
+def _end_step(span: Span, error_type: str | None) -> None:
+    """End a step's span. The attempt's span records the error's message, redacted."""
+    try:
+        if error_type is not None:
+            span.set_status(StatusCode.ERROR)
+            span.set_attribute(names.ERROR_TYPE, error_type)
+        span.end()
+    except Exception:
+        logger.exception("Failed to end a step span")
 
 
 def open_tracing(
@@ -162,8 +176,12 @@ def open_tracing(
 
     A provider that is installed later takes effect when the runtime is next opened.
     """
-    provider = trace.get_tracer_provider() if provider is None else provider
-    tracer = provider.get_tracer(names.SCOPE, installed_version(), schema_url=names.SCHEMA_URL)
+    try:
+        provider = trace.get_tracer_provider() if provider is None else provider
+        tracer = provider.get_tracer(names.SCOPE, installed_version(), schema_url=names.SCHEMA_URL)
+    except Exception:
+        logger.exception("The tracer provider failed, so this runtime will not record spans")
+        tracer = trace.NoOpTracer()
     is_on = not isinstance(tracer, trace.NoOpTracer | trace.ProxyTracer)
     return Tracer(tracer, AttributeBuilder(destination, get_definition), is_on=is_on)
 
@@ -184,7 +202,7 @@ class AttemptSpan:
         self._lineage = lineage
         self._span = span
         self._context = trace.set_span_in_context(span, parent_context)
-        span_context = span.get_span_context()
+        span_context = propagation.read_span_context(span)
         self.traceparent = format_traceparent(span_context) if span_context.is_valid else new_traceparent(creation)
 
     def enter(self, variables: Variables) -> None:
