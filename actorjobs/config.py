@@ -133,7 +133,8 @@ class Settings(BaseSettings):
     dispatch_timeout: float = Field(default=0.0, ge=0, le=3600)
     """The time for which a dispatch is retried while the database is unavailable, up to 3,600 seconds.
 
-    Retries never create a duplicate. They do not apply to batches, with `tx=`, or in Django.
+    Retries never create a duplicate. They do not apply to batches, with `tx=`, or
+    inside Django's `atomic()`.
     """
     count_lost_attempts: bool = True
     """Whether to delay, and eventually dead-letter, a run that keeps losing its worker.

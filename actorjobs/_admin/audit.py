@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from actorjobs._admin.filters import check_strings, to_utc
-from actorjobs._engine.group_commit import GroupCommit
+from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.options.spec import check_text
@@ -169,11 +169,11 @@ class AuditWriter:
 
     def __init__(self, services: Services) -> None:
         self._entries = services.store.audit
-        self._writes = GroupCommit[Mapping[str, Any], None]("audit log", self._entries.add)
+        self._write = group_calls(services.store, "audit log", self._entries.add)
 
     async def write(self, entry: Mapping[str, Any]) -> None:
         """Write an entry, in one commit with the entries of concurrent changes."""
-        await self._writes.put(entry)
+        await self._write(entry)
 
     async def record_start(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
         """Record a change before making it.

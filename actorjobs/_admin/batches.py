@@ -21,8 +21,15 @@ from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, JobContext, Unique, build_request, check_text, unique_digest
 from actorjobs._jobs.context import ContextInternals, current_context, running_context
-from actorjobs._jobs.dispatch.batch import PAGE_SIZE, BatchDispatcher, Callback, Callbacks, resolve_batch_tenants
-from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, effect_scope, require_step
+from actorjobs._jobs.dispatch.batch import (
+    PAGE_SIZE,
+    BatchDispatcher,
+    Callback,
+    Callbacks,
+    MatchPrior,
+    resolve_batch_tenants,
+)
+from actorjobs._jobs.dispatch.routing import current_tenant, effect_scope, require_step
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.options.unique import payload_digest
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
@@ -31,6 +38,7 @@ from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.workflows.batches import callback_batch_ids
 from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs._worker.results import Results
 from actorjobs.errors import DuplicateRun, InvalidOption, PayloadInvalid, PolicyDenied, RunNotFound, RunStateConflict
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -59,6 +67,7 @@ class Batches:
         pipeline: DispatchPipeline,
         dispatcher: BatchDispatcher,
         resolver: DependencyResolver,
+        results: Results,
     ) -> None:
         self._audit = audit
         self._store = services.store
@@ -67,6 +76,7 @@ class Batches:
         self._resolver = resolver
         self._pipeline = pipeline
         self._runs = runs
+        self._results = results
 
     @asynccontextmanager
     async def _fill(
@@ -115,8 +125,8 @@ class Batches:
         batch_id, is_resumed = await enter()
         batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
         if is_resumed:
-            prior = _PriorDispatches(self._store, batch, self._dispatcher, enter=enter)
-            batch._accept_remaining = prior.accept_remaining
+            prior = _PriorDispatches(self._store, batch, enter=enter)
+            batch._match_prior = prior.match
             batch._enter_next = prior.enter_next
         yield batch
         await self._seal(batch.id)
@@ -149,26 +159,18 @@ class Batches:
             attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
         return [attempt.ended_at for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.ended_at]
 
-    def _skip_to(self, batch: Batch) -> AcceptMany:
-        """Build a dispatch function that skips runs dispatched by earlier attempts.
-
-        Args:
-            batch: An existing batch that the current handler is adding runs to.
-
-        Returns:
-            A function that dispatches only the new envelopes, and returns the existing
-            runs for the others.
-        """
+    def _skip_to(self, batch: Batch) -> MatchPrior:
+        """Return a function that finds the runs that earlier attempts added to a batch."""
         prior: list[_PriorDispatches] = []
 
-        async def accept_remaining(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        async def match(envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
             handler = current_context()
             if not prior:
                 since = max(await self._load_rounds(handler), default=None)
-                prior.append(_PriorDispatches(self._store, batch, self._dispatcher, parent=handler.run_id, since=since))
-            return await prior[0].accept_remaining(envelopes)
+                prior.append(_PriorDispatches(self._store, batch, parent=handler.run_id, since=since))
+            return await prior[0].match(envelopes)
 
-        return accept_remaining
+        return match
 
     async def _store_callbacks(
         self, batch_id: str, callbacks: Mapping[str, Sequence[Envelope]], tenants: Mapping[str | None, str | None]
@@ -279,6 +281,7 @@ class Batches:
                 if info.ended_at is not None:
                     return
                 previous = info
+                await self._results.check_can_wait()
                 await asyncio.sleep(EVENT_POLL_SECONDS)
 
     async def _page(
@@ -414,7 +417,6 @@ class _PriorDispatches:
         self,
         store: Store,
         batch: Batch,
-        dispatcher: Dispatcher,
         *,
         enter: Callable[[], Awaitable[tuple[str, bool]]] | None = None,
         parent: str | None = None,
@@ -428,7 +430,6 @@ class _PriorDispatches:
         """
         self._store = store
         self._batch = batch
-        self._dispatcher = dispatcher
         self._enter = enter
         self._parent = parent
         self._since = since
@@ -450,15 +451,17 @@ class _PriorDispatches:
         self._cursor: str | None = None
         self._is_fully_loaded = self._is_new_batch
 
-    async def accept_remaining(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Dispatch the envelopes that match no earlier run, in one transaction."""
+    async def match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
+        """Return each envelope's earlier run, or else the envelope to dispatch."""
         while new := await self._filter_new(envelopes):
             all_failed = self._failed.issuperset(envelope.id for envelope in new)
             if all_failed or not await self.enter_next():
                 break
-        results = iter(await self._dispatcher.accept_many(list(map(self._rebind, new))) if new else ())
-        matched_ids = (self._matches[envelope.id] for envelope in envelopes)
-        return [next(results) if run_id is None else Accepted(run_id=run_id, existing=True) for run_id in matched_ids]
+        matches = ((envelope, self._matches[envelope.id]) for envelope in envelopes)
+        return [
+            self._rebind(envelope) if run_id is None else Accepted(run_id=run_id, existing=True)
+            for envelope, run_id in matches
+        ]
 
     async def enter_next(self) -> bool:
         """Advance to the next batch if an earlier attempt sealed the current one."""

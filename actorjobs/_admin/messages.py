@@ -20,11 +20,13 @@ from actorjobs._model.run import Run, new_id
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
-from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import InvalidOption, RunNotFound
 
 DEFAULT_EXPIRY = timedelta(days=7)
 MAX_SENDER_LENGTH = 128
+
+RunSync = Callable[[Callable[[], Awaitable[Any]]], Any]
+"""A function that calls an async function from synchronous code."""
 
 
 class Outgoing(NamedTuple):
@@ -47,6 +49,7 @@ class MessageSender:
         *,
         send: Callable[[Message], Awaitable[Delivery]],
         get_run: Callable[[str], Awaitable[Run]],
+        run_sync: RunSync,
     ) -> None:
         self._inbox = services.store.inbox
         self._guard = services.guard
@@ -55,7 +58,7 @@ class MessageSender:
         self._audit = audit
         self._send = send
         self._get_run = get_run
-        self._loop = portal_loop()
+        self._run_sync = run_sync
 
     async def send(self, outgoing: Outgoing, tx: Transaction | None) -> None:
         require_step("Sending a message")
@@ -77,14 +80,14 @@ class MessageSender:
     def send_sync(self, outgoing: Outgoing, tx: Transaction | None) -> None:
         require_step("Sending a message")
         if tx is None:
-            run_on_loop(self._loop, partial(self.send, outgoing, None))
+            self._run_sync(partial(self.send, outgoing, None))
             return
         tx = resolve_transaction(tx)
         try:
-            message = run_on_loop(self._loop, partial(self._build, outgoing))
+            message = self._run_sync(partial(self._build, outgoing))
         except RunNotFound:
             run = self._inbox.get_run_sync(str(outgoing.run), tx)
-            message = run_on_loop(self._loop, partial(self._build, outgoing, run))
+            message = self._run_sync(partial(self._build, outgoing, run))
         delivery = self._inbox.send_sync(message, tx)
         if delivery.due is not None:
             self._events.due_in(tx, [delivery.due])

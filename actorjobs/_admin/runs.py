@@ -33,11 +33,11 @@ from actorjobs._admin.filters import (
     run_filter,
     to_utc,
 )
-from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing
+from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing, RunSync
 from actorjobs._admin.tail import Change, Reported, Tail, new_entries
 from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.attempt import slot_loan
-from actorjobs._engine.group_commit import GroupCommit
+from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
 from actorjobs._jobs.dispatch.request import run_failed_error
@@ -129,6 +129,7 @@ class Runs:
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
         send: Callable[[Message], Awaitable[Delivery]],
+        run_sync: RunSync,
         results: Results,
         resolver: DependencyResolver,
     ) -> None:
@@ -144,9 +145,11 @@ class Runs:
         self._active_explanations = 0
         self._held_batches: set[str] = set()
         """The IDs of the batches whose runs are being retried or replayed."""
-        self._reads = GroupCommit[str, Run]("reads of runs", partial(services.store.runs.get_each, for_all=True))
+        self._read: Callable[[str], Awaitable[Run]] = group_calls(
+            self._store, "reads of runs", partial(self._store.runs.get_each, for_all=True)
+        )
         """Merges concurrent reads, so that waiters cannot exhaust the connections."""
-        self._sender = MessageSender(services, audit, send=send, get_run=self._reads.put)
+        self._sender = MessageSender(services, audit, send=send, get_run=self._read, run_sync=run_sync)
         self._results = results
         self._resolver = resolver
         self._streams = StreamReader(
@@ -166,7 +169,7 @@ class Runs:
             RunNotFound: The run does not exist.
             PolicyDenied: The policy does not allow reading the run.
         """
-        run = await self._reads.put(str(run_id))
+        run = await self._read(str(run_id))
         if self._guard.is_enabled:
             await self._guard.run("read", run)
         return run
@@ -1038,7 +1041,7 @@ class Runs:
             with slot_loan.get():
                 in_time = await self._results.wait_until_finished(run_id, timeout)
             # The run may have finished just as the timeout expired.
-            run = await self._reads.put(str(run_id))
+            run = await self._read(str(run_id))
             if run.state in TERMINAL:
                 break
             await self._check_dependencies(run)
@@ -1128,13 +1131,13 @@ class Runs:
         previous: Run | None = None
         with slot_loan.get():
             while True:
-                run = await self._reads.put(str(run_id))
+                run = await self._read(str(run_id))
                 history = () if run == previous else await self._store.runs.history(run_id)
                 previous = run
                 is_finished = run.state in TERMINAL
                 if not is_finished and history and history[-1].state in TERMINAL:
                     # The run finished between the two reads, perhaps after reporting more progress.
-                    run = await self._reads.put(str(run_id))
+                    run = await self._read(str(run_id))
                 entries = list(new_entries(history, reported))
                 latest = await self._current_progress(run) if run.is_blocked else progress_report(run)
                 if latest is not None and latest != progress:

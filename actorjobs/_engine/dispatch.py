@@ -19,7 +19,6 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import Accepted, Envelope, has_exclusive_key, new_traceparent, with_inherited_trace
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._store.sql.database import Atomic
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StorePermissionDenied, StoreUnavailable
 from actorjobs.telemetry._metrics.runs import RunMetrics
@@ -212,12 +211,10 @@ class DispatchPipeline:
             self._services.events.accepted_in(tx, dispatches)
         return results
 
-    def accept_in(
-        self, envelopes: Sequence[Envelope], tx: Transaction, atomic: Atomic = nullcontext
-    ) -> Sequence[Accepted]:
+    def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
         """Accept the envelopes atomically in the caller's synchronous transaction.
 
-        This runs in the caller's thread. For `atomic`, see `Dispatches.insert_in`.
+        This runs in the caller's thread.
 
         Raises:
             InvalidOption: The runtime has a policy or dispatch middleware.
@@ -232,7 +229,7 @@ class DispatchPipeline:
         completed = [complete_envelope(envelope, services.registry) for envelope in envelopes]
         with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
             with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:
-                results.extend(services.store.dispatches.insert_in(traced, tx, atomic=atomic))
+                results.extend(services.store.dispatches.insert_in(traced, tx))
             services.events.accepted_in(tx, list(zip(traced, results, strict=True)))
             if len(results) == 1 and results[0].existing:
                 services.tracer.mark_existing(results[0])

@@ -26,6 +26,7 @@ from actorjobs._engine.services import Services
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
+from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs._support.lease import DEFAULT_LEASE, LeaseTiming
@@ -171,6 +172,23 @@ class GroupCommit(Generic[I, O]):
                 await asyncio.wait({self._task})
             else:
                 await asyncio.sleep(RETRY_DELAY / 10)
+
+
+def group_calls(
+    store: Store, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]]
+) -> Callable[[I], Awaitable[O]]:
+    """Return a function that commits an item together with those of concurrent callers.
+
+    On an external database, each caller has its own transaction, so nothing is grouped.
+    """
+
+    async def commit_one(item: I) -> O:
+        [result] = await commit([item])
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    return commit_one if store.is_external else GroupCommit(name, commit).put
 
 
 class GroupCommitWriter:

@@ -30,7 +30,7 @@ from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
-from actorjobs._support.framework_hooks import around_calls, call_with_hooks, thread_hooks
+from actorjobs._support.framework_hooks import around_calls, call_with_hooks, find_test_thread, thread_hooks
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
@@ -117,6 +117,8 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
 
 
 async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
+    if test_thread := find_test_thread():
+        return await test_thread.call_sync(work)
     if isinstance(threads, Executor):
         return unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
     return unwrap_result(*await anyio.to_thread.run_sync(_capture_result, work, limiter=threads))

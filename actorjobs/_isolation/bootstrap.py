@@ -23,6 +23,7 @@ class ChildSetup:
 
     Attributes:
         jobs: The names of all jobs registered with the runtime.
+        modules: The modules to import before the handlers.
         handlers: The import paths of the isolated handlers.
         forked_handlers: The subset of `handlers` that may run in a forked child.
         context: The import path of the application's context factory, if any.
@@ -30,6 +31,7 @@ class ChildSetup:
     """
 
     jobs: tuple[str, ...]
+    modules: tuple[str, ...]
     handlers: tuple[str, ...]
     forked_handlers: tuple[str, ...]
     context: str | None
@@ -45,7 +47,7 @@ class ChildSetup:
             "kind": "setup",
             "argv": [codec.clip(argument, MAX_TEXT_LENGTH) for argument in sys.argv],
             "jobs": self.jobs,
-            "first_imports": first_imports,
+            "first_imports": self.modules,
             "handlers": self.forked_handlers if for_fork_server else self.handlers,
             "context": self.context,
             "main": self.main,
@@ -59,6 +61,7 @@ def build_child_setup(
     context: Callable[..., Any] | None,
     names: tuple[str, ...],
     actors: Sequence[type[Actor]] = (),
+    modules: Sequence[str] = (),
 ) -> ChildSetup | None:
     """Return the setup for child processes, or `None` if no job or actor can run in one."""
     isolated = [
@@ -73,6 +76,7 @@ def build_child_setup(
     needs_main = needs_main or any(_needs_main(definition, context) for definition in isolated)
     return ChildSetup(
         jobs=names,
+        modules=(*first_imports, *modules),
         handlers=tuple(_get_job_path(definition) for definition in isolated),
         forked_handlers=tuple(_get_job_path(definition) for definition in isolated if may_fork(definition)),
         context=context_path,

@@ -1,44 +1,73 @@
-"""Dispatch in the transactions of a synchronous application, such as a Django project."""
+"""Dispatch and manage runs on the database connections of a framework such as Django.
+
+Every statement runs in the thread that has the caller's connection, so it joins the
+caller's transaction and sees its uncommitted runs. The client has no connection, event
+loop, or background task of its own, so it needs no opening and survives a fork.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import math
 import sys
-from collections import Counter
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
+from typing import Any, TypeVar
 
+from actorjobs._admin.audit import AuditWriter
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._engine.dispatch import DispatchPipeline, annotate_uncertain_dispatch
+from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
+from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
-from actorjobs._jobs.dispatch.routing import with_step_keys
-from actorjobs._model.run import Accepted, Attempt, Envelope, Run
+from actorjobs._jobs.dispatch.envelopes import shared_views
+from actorjobs._model.claims import NextAttempt
+from actorjobs._model.run import Accepted, Attempt, Envelope, Observation, Run
+from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination
-from actorjobs._runtime.session import SessionOptions, create_services, new_cipher
+from actorjobs._runtime.session import Client, SessionOptions, create_services, get_dispatch_wait, new_cipher
 from actorjobs._store import Store
 from actorjobs._store.backends.external import ExternalDatabase, resolve_sync
+from actorjobs._store.backends.registry import get_dialect
+from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._support.framework_hooks import ThreadBridge
+from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs._worker.observers import Observers
+from actorjobs._worker.results import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, Results
 from actorjobs.config import Settings
-from actorjobs.errors import StoreUnavailable
+from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from actorjobs.telemetry._metrics.instruments import get_meters
 from actorjobs.telemetry._metrics.runs import RunMetrics
 
+T = TypeVar("T")
 
-class SyncClient:
-    """A thread-safe client that uses the application's database connections.
+_is_on_connection_thread = ContextVar("actorjobs_on_connection_thread", default=False)
+_deferred: ContextVar[list[Callable[[], object]] | None] = ContextVar("actorjobs_deferred", default=None)
 
-    It needs no open runtime, and has no connection, thread, or event loop of its own.
-    """
+
+class FrameworkClient(Client):
+    """A client that any thread or event loop can use, on the caller's own connection."""
 
     def __init__(
-        self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher, database: ExternalDatabase
+        self,
+        *,
+        settings: Settings,
+        options: SessionOptions,
+        dispatcher: BatchDispatcher,
+        database: ExternalDatabase,
+        bridge: ThreadBridge,
+        migrate_command: str,
     ) -> None:
-        """Create the client and check the schema.
-
-        Raises:
-            SchemaOutdated: The tables are missing or belong to another version.
-        """
-        self._database = database
+        """Create the client without I/O. The first operation checks the schema."""
+        self.database = database
+        self.bridge = bridge
+        self._dispatcher = dispatcher
+        self._migrate_command = migrate_command
+        database.bind(self.call, get_dialect(database.url, options.clock))
         self.store = Store(
             database=database,
             namespace=settings.namespace,
@@ -46,33 +75,194 @@ class SyncClient:
             max_concurrent_requests=sys.maxsize,
             cipher=new_cipher(settings, options),
         )
-        resolve_sync(self.store.open(migrate=False))
-        notifier = Notifier(store=self.store, clock=options.clock, random=options.random)
-        services = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
+        self.store.limits.partitions = options.registry.partitions
+        notifier = _Notifier(store=self.store, clock=options.clock, random=options.random)
+        self.services = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
         meters = get_meters(options.meter_provider)
         destination = get_destination(settings)
-        self._pipeline = DispatchPipeline(
-            services,
-            writer=GroupCommitWriter(services),
-            authorize=new_authorizer(services),
-            metrics=RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None,
+        metrics = RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None
+        self.services.events.subscribe(_Reporter(self, metrics))
+        wait = get_dispatch_wait(settings)
+        self.pipeline = _Pipeline(self, metrics, wait)
+        self._needs_loop = bool(wait or options.guard.is_enabled or options.hooks.dispatch_middleware)
+        self._create_admin_api(
+            _AuditWriter(self), _Results(self), _Resolver(self.services), send=self._send, run_sync=bridge.call_async
         )
 
-    def accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Store envelopes atomically, in this thread's transaction or else a new one."""
-        envelopes = with_step_keys(envelopes)
-        try:
-            results = self._database.write_unwrapped(partial(self._pipeline.accept_in, envelopes))
-        except StoreUnavailable as error:
-            raise annotate_uncertain_dispatch(error) from error
-        for queue, count in Counter(envelope.queue for envelope in envelopes).items():
-            self.store.notify(queue, count)
-        return results
+    def run_dispatch(self, dispatch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Await a dispatch from synchronous code, without an event loop if possible."""
+        return self.bridge.call_async(dispatch) if self._needs_loop else self.run(lambda: resolve_sync(dispatch()))
 
     def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
-        """Return a run and its attempts, as visible to the current transaction.
+        """Return a run and its attempts, as visible to this thread's transaction."""
+        return self.run(lambda: resolve_sync(self.store.runs.with_attempts(run_id)))
 
-        Raises:
-            RunNotFound: The run does not exist.
-        """
-        return resolve_sync(self.store.runs.with_attempts(run_id))
+    async def call(self, work: Callable[[], T]) -> T:
+        """Call a function in the thread that has the caller's connection."""
+        return work() if _is_on_connection_thread.get() else await self.bridge.call_sync(partial(self.run, work))
+
+    async def flush(self) -> None:
+        """Check the schema on first use, and make the deferred calls."""
+        await self.call(lambda: None)
+
+    def run(self, work: Callable[[], T]) -> T:
+        """Call a function that uses this thread's connection."""
+        token = _is_on_connection_thread.set(True)
+        try:
+            resolve_sync(self.store.open(migrate=False))
+            deferred = _deferred.get()
+            while deferred:
+                deferred.pop(0)()
+            return work()
+        except SchemaOutdated as error:
+            raise SchemaOutdated(
+                f"The actorjobs tables are missing or outdated. Run `{self._migrate_command}`."
+            ) from error
+        finally:
+            _is_on_connection_thread.reset(token)
+
+    async def _send(self, message: Message) -> Delivery:
+        return await self.call(partial(self.database.write_sync, partial(self.store.inbox.send_sync, message)))
+
+
+def _defer(call: Callable[[], object]) -> None:
+    """Call a function in the connection's thread, before the caller's next statement.
+
+    Changes are reported on the event loop, but only that thread can register a commit
+    hook. The report of a change is always followed by its audit entry.
+    """
+    deferred = _deferred.get()
+    if _is_on_connection_thread.get():
+        call()
+    elif deferred:
+        deferred.append(call)
+    else:
+        _deferred.set([call])
+
+
+class _AuditWriter(AuditWriter):
+    """An audit writer that also makes the deferred calls if a change needs no entry."""
+
+    def __init__(self, client: FrameworkClient) -> None:
+        super().__init__(client.services)
+        self._flush = client.flush
+
+    async def record_for_run(self, run: Run, action: str, suffix: str = "", **details: Any) -> None:
+        await super().record_for_run(run, action, suffix, **details)
+        await self._flush()
+
+    async def record_message(self, recipient: str, name: str, tx: Transaction | None) -> None:
+        await super().record_message(recipient, name, tx)
+        await self._flush()
+
+
+class _Pipeline(DispatchPipeline):
+    """A pipeline that inserts on the caller's connection instead of in a group commit."""
+
+    def __init__(self, client: FrameworkClient, metrics: RunMetrics | None, wait: DispatchWait | None) -> None:
+        services = client.services
+        super().__init__(
+            services, writer=GroupCommitWriter(services), metrics=metrics, authorize=new_authorizer(services), wait=wait
+        )
+        self._client = client
+
+    def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
+        return self._client.run(partial(super().accept_in, envelopes, tx))
+
+    async def _insert_with_wait(self, envelopes: Sequence[Envelope], wait: DispatchWait) -> Sequence[Accepted]:
+        bridge = self._client.bridge
+        if await bridge.call_sync(bridge.is_in_transaction):  # A transaction ends with its connection.
+            return await self._insert(envelopes, None)
+        return await super()._insert_with_wait(envelopes, wait)
+
+    async def _insert(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        if tx is not None:
+            await self._client.flush()
+            return await super()._insert(envelopes, tx)
+        insert_in = partial(self._services.store.dispatches.insert_in, envelopes)
+
+        def insert() -> Sequence[Accepted]:
+            results = self._client.database.write_unwrapped(
+                lambda connection, atomic: insert_in(connection, atomic=atomic)
+            )
+            self._services.events.accepted(list(zip(shared_views(envelopes), results, strict=True)))
+            return results
+
+        return await self._client.call(insert)
+
+
+class _Notifier(Notifier):
+    """A notifier that uses the caller's connection, after its commit."""
+
+    def notify(self, queue: str, attempts: Sequence[NextAttempt], delay: float = 0.0) -> None:
+        _defer(partial(self._store.notify, queue, len(attempts)))
+
+
+class _Reporter(Subscriber):
+    """A subscriber that reports changes to metrics and observers after the commit."""
+
+    def __init__(self, client: FrameworkClient, metrics: RunMetrics | None) -> None:
+        self._client = client
+        self._metrics = metrics
+
+    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
+        self._observe(lambda observers: observers.accepted(dispatches, in_tx=in_tx))
+
+    def changed(self, change: Observation) -> None:
+        if self._metrics is not None:
+            self._after_commit(partial(self._metrics.record_change, change))
+        self._observe(lambda observers: observers.changed(change))
+
+    def _observe(self, report: Callable[[Observers], None]) -> None:
+        services = self._client.services
+
+        async def deliver() -> None:
+            observers = Observers(services.hooks.observers, services.clock)
+            report(observers)
+            await observers.close()
+
+        if services.hooks.observers:
+            self._after_commit(partial(self._client.bridge.call_async, deliver))
+
+    def _after_commit(self, call: Callable[[], object]) -> None:
+        _defer(partial(self._client.database.after_commit, call))
+
+
+class _Resolver(DependencyResolver):
+    """A resolver that leaves its checks to the workers' sweep, which follows the commit."""
+
+    def schedule_check(self, run_ids: Sequence[str] = (), batch_ids: Sequence[str] = ()) -> None: ...
+
+
+class _Results(Results):
+    """Waits for runs, each of which polls on its caller's connection."""
+
+    def __init__(self, client: FrameworkClient) -> None:
+        super().__init__(client.store, client.services.clock)
+        self._bridge = client.bridge
+
+    async def check_can_wait(self) -> None:
+        if await self._bridge.call_sync(self._bridge.is_in_transaction):
+            raise InvalidOption(
+                "Cannot wait for a run inside a transaction, because workers may be unable to start or finish the run "
+                "until the transaction commits. Wait outside atomic(), or read the current state with run() or "
+                "progress(). In a test, perform the run with InlineDispatcher or JobHarness."
+            )
+
+    async def wait_until_finished(self, run_id: str, timeout: float | None) -> bool:
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        interval = MIN_POLL_INTERVAL
+        while not await self._has_finished(run_id):
+            if timeout != 0:
+                await self.check_can_wait()
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                return False
+            await asyncio.sleep(min(interval, remaining))
+            interval = min(interval * 1.5, MAX_POLL_INTERVAL)
+        return True
+
+    async def _has_finished(self, run_id: str) -> bool:
+        with suppress(StoreUnavailable):
+            return bool(await self._find_finished([run_id]))
+        return False

@@ -33,6 +33,7 @@ from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
+from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import portal_loop, run_in_new_loop, run_on_loop, start_task
 from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid, ResultTimeout
 
@@ -45,6 +46,7 @@ class LocalBackend:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None, entries: list[StreamEntry] | None = None) -> None:
         self._loop = loop
+        self._test_thread = None if loop is None else find_test_thread()
         self.progress_updates: list[tuple[float, str | None]] = []
         self.checkpoints: list[Mapping[str, Any]] = []
         self.completions: list[Any] = []
@@ -72,6 +74,8 @@ class LocalBackend:
         self.completions.append(result)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
+        if self._test_thread is not None and self._test_thread.is_in_transaction():
+            return self._test_thread.call_async(make)  # An inline child run needs this thread too.
         return run_in_new_loop(make) if self._loop is None else run_on_loop(self._loop, make)
 
 

@@ -58,7 +58,7 @@ from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Ob
 from actorjobs._jobs.options.spec import EnvelopeOptions, OnLeaseLoss
 from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
-from actorjobs._model.run import Accepted, Envelope
+from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.arguments import (
@@ -70,7 +70,7 @@ from actorjobs._runtime.arguments import (
 )
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._runtime.notebook import find_orphaned_runtimes
-from actorjobs._runtime.session import RuntimeSession, SessionOptions
+from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions
 from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
@@ -537,7 +537,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         if isinstance(job, Envelope):
-            check_envelope(job, self._session.services.registry)
+            check_envelope(job, self._registry)
         request = build_request(job, *args, **kwargs)
         return request.build_handle(await self.accept(request.envelope, tx=request.tx), self)
 
@@ -627,7 +627,7 @@ class Runtime(DispatchMixin, Dispatcher):
                     await batch.dispatch(import_row, row)
             ```
         """
-        return self._session.batches._fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)  # pyright: ignore[reportPrivateUsage]
+        return self._client.batches._fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)  # pyright: ignore[reportPrivateUsage]
 
     def envelope(self, job: str, payload: Any, **options: Unpack[EnvelopeOptions]) -> Envelope:
         """Build an envelope from a job name and a JSON payload, without dispatching it.
@@ -668,7 +668,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy denied the dispatch.
             StoreUnavailable: The database is unavailable.
         """
-        return await self._session.pipeline.accept(with_step_key(envelope), tx)
+        return await self._client.pipeline.accept(with_step_key(envelope), tx)
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically.
@@ -690,7 +690,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy denied a dispatch.
             StoreUnavailable: The database is unavailable.
         """
-        return await self._session.pipeline.accept_many(with_step_keys(envelopes), tx)
+        return await self._client.pipeline.accept_many(with_step_keys(envelopes), tx)
 
     # Administration and introspection
 
@@ -711,42 +711,42 @@ class Runtime(DispatchMixin, Dispatcher):
     @property
     def runs(self) -> Runs:
         """The API for reading and managing runs."""
-        return self._session.runs
+        return self._client.runs
 
     @property
     def batches(self) -> Batches:
         """The API for reading and managing batches."""
-        return self._session.batches
+        return self._client.batches
 
     @property
     def queues(self) -> Queues:
         """The API for pausing, resuming, and scaling queues."""
-        return self._session.queues
+        return self._client.queues
 
     @property
     def limits(self) -> Limits:
         """The API for inspecting and overriding limits, and for pausing tenants."""
-        return self._session.limits
+        return self._client.limits
 
     @property
     def errors(self) -> Errors:
         """The API for grouping failed runs by cause."""
-        return self._session.errors
+        return self._client.errors
 
     @property
     def privacy(self) -> Privacy:
         """The API for finding, exporting, and erasing a data subject's data."""
-        return self._session.privacy
+        return self._client.privacy
 
     @property
     def schedules(self) -> Schedules:
         """The API for creating, pausing, resuming, and deleting schedules."""
-        return self._session.schedules
+        return self._client.schedules
 
     @property
     def audit(self) -> Audit:
         """The API for the audit log."""
-        return self._session.audit
+        return self._client.audit
 
     @property
     def store(self) -> StoreHandle:
@@ -895,6 +895,11 @@ class Runtime(DispatchMixin, Dispatcher):
         return f"<Runtime {state}, {plural(len(self._registry.names), 'job')}, queues {sorted(self._registry.queues)}>"
 
     @property
+    def _client(self) -> Client:
+        """The components that dispatch and manage runs for the calling code."""
+        return self._session
+
+    @property
     def _session(self) -> RuntimeSession:
         error = self._open_error
         if error is not None:
@@ -929,7 +934,17 @@ class Runtime(DispatchMixin, Dispatcher):
         envelope = with_step_key(envelope)
         if tx is None:
             return self.run_sync(lambda: self.accept(envelope))
-        return self._session.pipeline.accept_in([envelope], tx)[0]
+        return self._client.pipeline.accept_in([envelope], tx)[0]
+
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        envelopes = with_step_keys(envelopes)
+        if tx is None:
+            return self.run_sync(lambda: self.accept_many(envelopes))
+        return self._client.pipeline.accept_in(envelopes, tx)
+
+    def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
+        """Return a run and its attempts, from a thread other than the event loop's."""
+        return self.run_sync(lambda: self._session.store.runs.with_attempts(run_id))
 
     def run_sync(self, make: Callable[[], Awaitable[T]]) -> T:
         """Call an async function on the runtime's event loop from another thread.

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from actorjobs._admin.audit import Audit, AuditWriter
 from actorjobs._admin.batches import Batches
 from actorjobs._admin.error_groups import Errors
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.messages import RunSync
 from actorjobs._admin.privacy import Privacy
 from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
@@ -50,8 +51,9 @@ from actorjobs._runtime.broker import get_destination, open_notifier
 from actorjobs._runtime.external.recorder import JobRecorder
 from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import Clock, VirtualClock
-from actorjobs._tasks import portal_loop
+from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.journal import JournalWriter
 from actorjobs._worker.maintenance.statistics import AttemptCounts
@@ -122,6 +124,8 @@ class SessionOptions:
     schedules: Sequence[Schedule]
     encryption: Keys | None
     keep_logs: KeepLogs | None
+    child_imports: list[str] = field(default_factory=list[str])
+    """The modules that set up a framework's application, for child processes to import."""
     has_harness: bool = False
     """Whether a `JobHarness` controls the runtime."""
 
@@ -171,7 +175,51 @@ def create_services(
     )
 
 
-class RuntimeSession:
+class Client:
+    """The components that dispatch and manage runs."""
+
+    services: Services
+    pipeline: DispatchPipeline
+    _dispatcher: BatchDispatcher
+
+    def _create_admin_api(
+        self,
+        audit: AuditWriter,
+        results: Results,
+        resolver: DependencyResolver,
+        *,
+        send: Callable[[Message], Awaitable[Delivery]],
+        run_sync: RunSync,
+    ) -> None:
+        services = self.services
+        self.audit_writer = audit
+        self.audit = Audit(services, audit)
+        self.queues = Queues(services, audit)
+        self.runs = Runs(
+            services,
+            audit,
+            accept=partial(self.pipeline.accept, is_replay=True),
+            send=send,
+            run_sync=run_sync,
+            results=results,
+            resolver=resolver,
+        )
+        self.limits = Limits(services, audit)
+        self.errors = Errors(services)
+        self.privacy = Privacy(services, audit, results=results)
+        self.schedules = Schedules(services, audit, pipeline=self.pipeline, handle=self.runs.handle)
+        self.batches = Batches(
+            services,
+            audit,
+            runs=self.runs,
+            pipeline=self.pipeline,
+            dispatcher=self._dispatcher,
+            resolver=resolver,
+            results=results,
+        )
+
+
+class RuntimeSession(Client):
     """The store, notifier, and writers of an open runtime, and optionally its worker."""
 
     def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
@@ -251,34 +299,14 @@ class RuntimeSession:
             writer=self._writer,
             metrics=metrics,
             authorize=new_authorizer(services),
-            wait=_dispatch_wait(self.settings),
+            wait=get_dispatch_wait(self.settings),
         )
-        self._create_admin_api(results)
-
-    def _create_admin_api(self, results: Results) -> None:
-        services = self.services
-        self.audit_writer = audit = AuditWriter(services)
-        self.audit = Audit(services, audit)
-        self.queues = Queues(services, audit)
-        self.runs = Runs(
-            services,
-            audit,
-            accept=partial(self.pipeline.accept, is_replay=True),
+        self._create_admin_api(
+            AuditWriter(services),
+            results,
+            resolver,
             send=self._journal_writer.messages.put,
-            results=results,
-            resolver=self._resolver,
-        )
-        self.limits = Limits(services, audit)
-        self.errors = Errors(services)
-        self.privacy = Privacy(services, audit, results=results)
-        self.schedules = Schedules(services, audit, pipeline=self.pipeline, handle=self.runs.handle)
-        self.batches = Batches(
-            services,
-            audit,
-            runs=self.runs,
-            pipeline=self.pipeline,
-            dispatcher=self._dispatcher,
-            resolver=self._resolver,
+            run_sync=partial(run_on_loop, self.loop),
         )
 
     async def _new_store(self, *, inline: bool = False) -> Store:
@@ -286,7 +314,8 @@ class RuntimeSession:
         settings = self.settings
         if not clock.is_virtual and is_in_memory(settings.store_url):
             raise InvalidOption(
-                "An in-memory SQLite database cannot persist runs. Use a file, such as sqlite:///actorjobs.db."
+                "An in-memory SQLite database cannot persist runs. Use a file, such as sqlite:///actorjobs.db. "
+                "In tests, use RecordingDispatcher or InlineDispatcher from actorjobs.testing, which need no database."
             )
         cipher = new_cipher(settings, self._options)
         return await open_store(
@@ -376,7 +405,9 @@ class RuntimeSession:
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
         actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]
-        setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names, actors)
+        setup = build_child_setup(
+            self._registry.definitions, self._options.app, self._registry.names, actors, self._options.child_imports
+        )
         if setup is None:
             return None
         from actorjobs._isolation.parent.pool import ProcessPool
@@ -443,7 +474,8 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
     return None if ctx is None or len(ctx.chunk) > 1 else (ctx.run_id, ctx.job)
 
 
-def _dispatch_wait(settings: Settings) -> DispatchWait | None:
+def get_dispatch_wait(settings: Settings) -> DispatchWait | None:
+    """Return the limits on retrying a dispatch, or `None` if it is not retried."""
     retentions = [seconds for seconds in _retention_by_state(settings).values() if seconds is not None]
     return (
         DispatchWait(settings.dispatch_timeout, min(retentions, default=math.inf))

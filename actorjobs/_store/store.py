@@ -20,6 +20,7 @@ from actorjobs._store.admin.logs import LogLimitHook
 from actorjobs._store.admin.privacy import PrivacyStore
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._store.admin.sessions import SessionStore
+from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.backends.registry import get_backend, open_database
 from actorjobs._store.context import MAX_CONCURRENT_REQUESTS, StoreContext
 from actorjobs._store.engine.attempts import Attempts
@@ -129,6 +130,8 @@ class Store:
         self.scripts = context.scripts
         self.has_notifications = context.dialect.has_notifications
         """Whether `notify` reaches other processes."""
+        self.is_external = isinstance(database, ExternalDatabase)
+        """Whether the store uses the connection and the transaction of each caller."""
         self._context = context
         self._database = database
         self._is_open = False

@@ -5,11 +5,48 @@ The hooks are shared by all runtimes in a process.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
-from typing import TypeVar
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from typing import Protocol, TypeVar
 
 T = TypeVar("T")
+
+
+class ThreadBridge(Protocol):
+    """A bridge between async code and a framework's per-thread transactions."""
+
+    def is_in_transaction(self) -> bool:
+        """Return `True` if this thread has any transaction open, even a test's own."""
+        ...
+
+    def is_in_atomic_block(self) -> bool:
+        """Return `True` if the application has opened a transaction in this thread."""
+        ...
+
+    def on_rollback(self, call: Callable[[], object]) -> None:
+        """Call a function if this thread is in an atomic block that later rolls back."""
+        ...
+
+    def has_sync_caller(self) -> bool:
+        """Return `True` if a thread is waiting for this task, as in `call_async`."""
+        ...
+
+    def call_async(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Await `make()` on an event loop, and serve its `call_sync` calls in this thread."""
+        ...
+
+    async def call_sync(self, work: Callable[[], T]) -> T:
+        """Call a function in the thread that has this task's database connections."""
+        ...
+
 
 around_calls: list[Callable[[], AbstractAsyncContextManager[object]]] = []
 """Factories for async context managers that wrap application code.
@@ -21,8 +58,11 @@ of an application's actor, and each call to an async observer.
 around_threads: list[Callable[[], AbstractContextManager[object]]] = []
 """Factories for context managers that wrap each `def` handler or step in its thread."""
 
-transaction_checks: list[Callable[[], bool]] = []
-"""Functions that return `True` if the calling thread has a transaction open."""
+thread_bridges: list[ThreadBridge] = []
+"""The bridges of the frameworks that bind transactions to threads."""
+
+_test_threads: list[tuple[asyncio.AbstractEventLoop, ThreadBridge]] = []
+"""The event loops whose handlers share the transaction of a test."""
 
 first_imports: list[str] = []
 """The modules that a child process imports before it imports any handler."""
@@ -43,3 +83,47 @@ def thread_hooks() -> Generator[None]:
         for hook in around_threads:
             stack.enter_context(hook())
         yield
+
+
+def is_in_atomic_block() -> bool:
+    """Return `True` if the application has a framework's transaction open in this thread."""
+    return any(bridge.is_in_atomic_block() for bridge in thread_bridges)
+
+
+async def is_caller_in_atomic_block() -> bool:
+    """Return `True` if the thread that is waiting for this task is in an atomic block."""
+    bridge = find_sync_caller()
+    return bridge is not None and await bridge.call_sync(bridge.is_in_atomic_block)
+
+
+def find_sync_caller() -> ThreadBridge | None:
+    """Return the bridge to the thread that is waiting for this task, if there is one."""
+    return next((bridge for bridge in thread_bridges if bridge.has_sync_caller()), None)
+
+
+def find_open_transaction() -> ThreadBridge | None:
+    """Return the bridge of the framework that has a transaction open in this thread."""
+    return next((bridge for bridge in thread_bridges if bridge.is_in_transaction()), None)
+
+
+@asynccontextmanager
+async def share_test_transaction() -> AsyncGenerator[None]:
+    """Run this loop's synchronous code in the test's thread, if it has a transaction open.
+
+    In any other thread, a handler would not see the rows that the test has written.
+    """
+    bridge = find_sync_caller()
+    with ExitStack() as stack:
+        if bridge is not None and await bridge.call_sync(bridge.is_in_transaction):
+            entry = (asyncio.get_running_loop(), bridge)
+            _test_threads.append(entry)
+            stack.callback(_test_threads.remove, entry)
+        yield
+
+
+def find_test_thread() -> ThreadBridge | None:
+    """Return the bridge to the test's thread while `share_test_transaction` is in effect."""
+    for loop, bridge in _test_threads:
+        if loop is asyncio.get_running_loop():
+            return bridge
+    return None

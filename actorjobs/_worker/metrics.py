@@ -119,9 +119,7 @@ class RuntimeMetrics(Subscriber):
         self.runs.record_settlement(settlement, state)
 
     def changed(self, change: Observation) -> None:
-        """Count the runs that finished without an attempt."""
-        if change.event in ("canceled", "dead_lettered", "expired") and change.queue and change.job and change.state:
-            self.runs.record_finished(change.queue, change.job, change.tenant, change.state)
+        self.runs.record_change(change)
 
     async def _sample_forever(self) -> None:
         loop = asyncio.get_running_loop()

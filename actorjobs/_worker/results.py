@@ -83,6 +83,10 @@ class Results(Subscriber):
         if self._is_closed:
             raise _closed_error()
 
+    async def check_can_wait(self) -> None:
+        """Raise an error if the caller would never see a run change."""
+        self.check_open()
+
     def start(self) -> None:
         self._polling.start()
 
@@ -104,14 +108,16 @@ class Results(Subscriber):
                 await asyncio.sleep(interval)
                 interval = min(interval * 1.5, MAX_POLL_INTERVAL)
                 with suppress(StoreUnavailable):
-                    run_ids = list(self._waiting)
-                    states = await self._store.runs.states(run_ids)
-                    scheduled = [run_id for run_id in run_ids if states.get(run_id) is RunState.SCHEDULED]
-                    blocked = await self._store.dependencies.find_failed(scheduled) if scheduled else ()
-                    for run_id in run_ids:
-                        if states.get(run_id) in (None, *TERMINAL) or run_id in blocked:
-                            self._wake(run_id)
+                    for run_id in await self._find_finished(list(self._waiting)):
+                        self._wake(run_id)
             self._has_waiters.clear()
+
+    async def _find_finished(self, run_ids: list[str]) -> list[str]:
+        """Return the runs that have finished, were deleted, or depend on a failed run."""
+        states = await self._store.runs.states(run_ids)
+        scheduled = [run_id for run_id in run_ids if states.get(run_id) is RunState.SCHEDULED]
+        blocked = await self._store.dependencies.find_failed(scheduled) if scheduled else ()
+        return [run_id for run_id in run_ids if states.get(run_id) in (None, *TERMINAL) or run_id in blocked]
 
 
 def _closed_error() -> NoRuntime:

@@ -9,21 +9,35 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from difflib import ndiff
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from actorjobs._codec import decode, encode, truncate_error
 from actorjobs._jobs import Definition, RunHandle, build_request, get_definition
+from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
-from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id, progress_report
+from actorjobs._model.run import (
+    BLOCKED_UNTIL,
+    Accepted,
+    Attempt,
+    Envelope,
+    HistoryEntry,
+    Outcome,
+    Run,
+    RunState,
+    new_id,
+    progress_report,
+)
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.workflows.dependencies import merge_result
+from actorjobs._support.framework_hooks import find_open_transaction, find_sync_caller, share_test_transaction
 from actorjobs._support.text import plural
 from actorjobs._tasks import run_in_new_loop
 from actorjobs.errors import (
@@ -100,7 +114,10 @@ class BaseDispatcher(DispatchMixin):
         existing = self._deduplicate(envelope)
         if existing is None:
             await self._process(envelope)
-            self._discard_on_rollback(tx, envelope)
+            if tx is None and (caller := find_sync_caller()):
+                await caller.call_sync(partial(self._discard_on_rollback, None, envelope))
+            else:
+                self._discard_on_rollback(tx, envelope)
         return Accepted(run_id=existing or envelope.id, existing=existing is not None)
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
@@ -122,6 +139,8 @@ class BaseDispatcher(DispatchMixin):
         """Discard the dispatch if its transaction rolls back."""
         if tx is not None:
             after_transaction(tx, lambda is_committed: None if is_committed else self._discard(envelope))
+        elif bridge := find_open_transaction():
+            bridge.on_rollback(partial(self._discard, envelope))
 
     def _discard(self, envelope: Envelope) -> None:
         del self._runs[envelope.id], self._envelopes[envelope.id]
@@ -147,6 +166,16 @@ class BaseDispatcher(DispatchMixin):
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         raise NotImplementedError
 
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        return [self.accept_sync(envelope, tx=tx) for envelope in envelopes]
+
+    def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
+        """Return a run and its attempt, if it has had one."""
+        run = self._runs.get(run_id)
+        if run is None:
+            raise RunNotFound(f"Run {run_id} was not dispatched through this {type(self).__name__}.")
+        return run, [_build_attempt(run)] if run.attempt else []
+
     async def _process(self, envelope: Envelope) -> None:
         raise NotImplementedError
 
@@ -164,10 +193,7 @@ class BaseDispatcher(DispatchMixin):
         Raises:
             RunNotFound: The run was not dispatched through this dispatcher.
         """
-        try:
-            return self._runs[run_id]
-        except KeyError:
-            raise RunNotFound(f"Run {run_id} was not dispatched through this {type(self).__name__}.") from None
+        return self._read_sync(run_id)[0]
 
     async def wait(self, run_id: str, timeout: float | None) -> Run:
         """Return a finished run without waiting.
@@ -325,9 +351,11 @@ class InlineDispatcher(BaseDispatcher):
             if after.input_fields is not None:
                 text = merge_result(encode(envelope.payload), after.input_fields, encode(run.result))
                 envelope = envelope.model_copy(update={"payload": decode(text)})
+        self._runs[envelope.id] = replace(_attempted_run(envelope, RunState.RUNNING), completed_at=None)
         try:
             stream = self._streams[envelope.id] = []
-            result = await perform_inline(definition, envelope, dispatcher=self, app=self._app, stream=stream)
+            async with share_test_transaction():
+                result = await perform_inline(definition, envelope, dispatcher=self, app=self._app, stream=stream)
         except Snooze as snooze:
             self._runs[envelope.id] = _waiting_run(envelope, wait=snooze.delay)
         except RetryLater as retry:
@@ -366,7 +394,9 @@ class InlineDispatcher(BaseDispatcher):
         """
         envelope = with_step_key(envelope)
         resolved = None if tx is None else resolve_transaction(tx)
-        return run_in_new_loop(lambda: self.accept(envelope, tx=resolved))
+        bridge = find_open_transaction()
+        call = run_in_new_loop if bridge is None else bridge.call_async
+        return call(lambda: self.accept(envelope, tx=resolved))
 
     def _find_definition(self, envelope: Envelope) -> Definition:
         """Find the envelope's job in `jobs`, or by its `script` in an imported module."""
@@ -540,6 +570,8 @@ _PLACEHOLDER = Envelope(job="none", queue="none")
 
 
 def _job_name(job: Any) -> str:
+    if type(job) in definition_adapters:
+        return get_definition(job).name
     name = job if isinstance(job, str) else getattr(job, "name", None)
     if not isinstance(name, str):
         raise InvalidOption(f"Expected a job or a job name, got a value of type {type(job).__name__}.")
@@ -607,4 +639,20 @@ def _attempted_run(
         attempted_at=now,
         completed_at=None if has_failed else now,
         failed_at=now if has_failed else None,
+    )
+
+
+def _build_attempt(run: Run) -> Attempt:
+    error = run.errors[-1] if run.errors else None
+    return Attempt(
+        run_id=run.id,
+        number=run.attempt,
+        outcome=Outcome.FAILED if error else Outcome(run.state.value),
+        started_at=run.attempted_at,
+        ended_at=run.finished_at,
+        worker="inline",
+        actor=None,
+        error=error,
+        trace_id=run.trace_id,
+        span_id=None,
     )

@@ -17,6 +17,7 @@ from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.runtime import get_store
 from actorjobs._support.clock import VirtualClock
+from actorjobs._support.framework_hooks import share_test_transaction
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
 
@@ -79,6 +80,7 @@ class JobHarness:
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             stack.enter_context(self._configure())
+            await stack.enter_async_context(share_test_transaction())
             await stack.enter_async_context(self.runtime)
             self.runtime._session.services.events.subscribe(self._committed)
             self._closing = stack.pop_all()

@@ -17,13 +17,13 @@ from typing import Any, Final
 from actorjobs._isolation import request_handler
 from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
 from actorjobs._jobs import Batch
-from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
-from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, with_step_key, with_step_keys
+from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks, MatchPrior
+from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.streams import Source, StreamEntry
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.framework_hooks import transaction_checks
+from actorjobs._support.framework_hooks import is_caller_in_atomic_block, is_in_atomic_block
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import ContextMissing, InvalidOption
 from actorjobs.telemetry._tracing.tracer import Tracer
@@ -268,25 +268,35 @@ class PipeDispatcher:
         return (await self.accept_many([envelope], tx=tx))[0]
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        if await is_caller_in_atomic_block():
+            raise _atomic_block_error()
         encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
         results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
         return [Accepted(**result) for result in results]
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        if any(is_open() for is_open in transaction_checks):
-            raise InvalidOption(
-                "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
-                "Dispatch in transaction.on_commit(), or remove isolation= from the job."
-            )
-        encoded = _encode_envelope(with_step_key(envelope), tx)
+        return self._accept_many_sync([envelope], tx)[0]
+
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        if is_in_atomic_block():
+            raise _atomic_block_error()
+        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
         if self._requests.pipe.is_loop_thread:
             raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")
-        return Accepted(**self._requests.send("accept", envelopes=[encoded], trace=self._trace).result()[0])
+        results = self._requests.send("accept", envelopes=encoded, trace=self._trace).result()
+        return [Accepted(**result) for result in results]
 
     @property
     def _trace(self) -> Mapping[str, str] | None:
         """The current trace context, which becomes the parent of the worker's span."""
         return None if self._tracer is None else self._tracer.inject_context()
+
+
+def _atomic_block_error() -> InvalidOption:
+    return InvalidOption(
+        "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
+        "Dispatch in transaction.on_commit(), or remove isolation= from the job."
+    )
 
 
 def _encode_envelope(envelope: Envelope, tx: Transaction | None) -> dict[str, Any]:
@@ -362,5 +372,5 @@ class PipeBatches:
             "A child process cannot create batches. Create the batch in a job that does not use isolation=."
         )
 
-    def _skip_to(self, batch: Batch) -> AcceptMany:
+    def _skip_to(self, batch: Batch) -> MatchPrior:
         raise InvalidOption("A child process cannot determine which runs an earlier attempt dispatched.")

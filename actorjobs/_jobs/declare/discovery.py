@@ -34,8 +34,9 @@ def find_definitions(module: ModuleType) -> list[Definition]:
 
 
 def _is_concrete(value: Any) -> bool:
-    return isinstance(value, FunctionJob) or (_is_job_class(value) and "name" in vars(value))
+    # `isinstance` would evaluate the lazy objects in a module, such as those of Django.
+    return issubclass(type(value), FunctionJob) or (_is_job_class(value) and "name" in vars(value))
 
 
 def _is_job_class(value: Any) -> bool:
-    return isinstance(value, type) and issubclass(value, Job)
+    return issubclass(type(value), type) and issubclass(value, Job)

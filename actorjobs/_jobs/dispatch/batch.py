@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from typing_extensions import Unpack
@@ -22,7 +23,7 @@ from actorjobs._jobs.dispatch.request import (
     build_request,
     check_result_stored,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, running_handler, with_step_keys
+from actorjobs._jobs.dispatch.routing import Dispatcher, current_tenant, running_handler, with_step_keys
 from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs.errors import InvalidOption
@@ -47,6 +48,8 @@ Callbacks: TypeAlias = "Callback | Sequence[Callback] | None"
 Each callback is a job that needs no arguments, or an envelope such as
 `report.envelope(Report(day="monday"))`. Pass a single callback, a list, or `None`.
 """
+MatchPrior: TypeAlias = Callable[[Sequence[Envelope]], Awaitable[Sequence[Envelope | Accepted]]]
+"""A function that replaces each envelope that an earlier attempt added with its result."""
 
 
 class BatchClient(Protocol):
@@ -72,8 +75,8 @@ class BatchClient(Protocol):
         finally_: Callbacks,
     ) -> AbstractAsyncContextManager[Batch]: ...
 
-    def _skip_to(self, batch: Batch) -> AcceptMany:
-        """Return a dispatch function that skips runs added by an earlier attempt."""
+    def _skip_to(self, batch: Batch) -> MatchPrior:
+        """Return a function that finds the runs added by an earlier attempt."""
         ...
 
 
@@ -113,7 +116,7 @@ class Batch:
         ```
     """
 
-    __slots__ = ("_accept_remaining", "_dispatcher", "_enter_next", "_first_id", "_is_resumed", "_tenants", "id")
+    __slots__ = ("_dispatcher", "_enter_next", "_first_id", "_is_resumed", "_match_prior", "_tenants", "id")
 
     def __init__(
         self,
@@ -136,8 +139,7 @@ class Batch:
         self._first_id = id
         """The original ID, which is stable across attempts even if `id` changes."""
         self._is_resumed = resumed
-        self._accept_remaining: AcceptMany | None = None
-        """The dispatch function that skips runs added by an earlier attempt."""
+        self._match_prior: MatchPrior | None = None
         self._enter_next: Callable[[], Awaitable[bool]] | None = None
         """A callback that switches `id` to the handler's next batch.
 
@@ -192,9 +194,13 @@ class Batch:
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Add a run from a `def` handler or another thread. See `dispatch`."""
+        request = self._request(job, *args, **kwargs)
         if self._is_resumed and (handler := running_handler.get()) is not None:
-            return handler.on_loop(lambda: self.dispatch(job, *args, **kwargs))
-        return self._request(job, *args, **kwargs).send_sync()
+            [match] = handler.on_loop(partial(self._match, [request.envelope]))
+            if isinstance(match, Accepted):
+                return request.build_handle(match, self._dispatcher)
+            request = replace(request, envelope=match)
+        return request.send_sync()  # This thread may have a transaction to join.
 
     def _request(self, job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
         request = build_request(job, *args, **kwargs)
@@ -231,9 +237,15 @@ class Batch:
         """Dispatch the batch's envelopes, skipping runs that an earlier attempt added."""
         if not self._is_resumed:
             return await self._dispatcher.accept_many(envelopes)
-        if self._accept_remaining is None:
-            self._accept_remaining = self._dispatcher.batches._skip_to(self)
-        return await self._accept_remaining(with_step_keys(envelopes))  # Skipped runs must use up their keys too.
+        matches = await self._match(envelopes)
+        new = [match for match in matches if isinstance(match, Envelope)]
+        results = iter(await self._dispatcher.accept_many(new) if new else ())
+        return [match if isinstance(match, Accepted) else next(results) for match in matches]
+
+    async def _match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
+        if self._match_prior is None:
+            self._match_prior = self._dispatcher.batches._skip_to(self)
+        return await self._match_prior(with_step_keys(envelopes))  # Skipped runs must use up their keys too.
 
     def batch(
         self,

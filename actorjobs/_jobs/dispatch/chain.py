@@ -77,6 +77,22 @@ class Chain(Generic[R_co]):
         accepted = await dispatcher.accept_many(self._envelopes, tx=transaction)
         return self._last._request.build_handle(accepted[-1], dispatcher)
 
+    def dispatch_sync(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:
+        """Create all runs of the chain atomically, from synchronous code.
+
+        In all other respects, this behaves like `dispatch`.
+
+        Args:
+            tx: A synchronous session or connection to the store's database.
+
+        Returns:
+            The handle of the last run.
+        """
+        transaction = check_options({"tx": tx}).get("tx")
+        dispatcher = find_dispatcher(self._envelopes[0].job)
+        accepted = dispatcher._accept_many_sync(self._envelopes, transaction)
+        return self._last._request.build_handle(accepted[-1], dispatcher)
+
     async def _dispatch_in(
         self, adopt: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
     ) -> RunHandle[R_co]:

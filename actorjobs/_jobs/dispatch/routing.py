@@ -102,6 +102,10 @@ class Dispatcher(Protocol):
         """Accept an envelope from a thread other than the event loop's thread."""
         ...
 
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        """Accept the envelopes atomically, from a thread other than the event loop's."""
+        ...
+
 
 class ExternalPublisher(NamedTuple):
     """The sender of a job message. `user` is set only if RabbitMQ has verified it."""

@@ -31,7 +31,7 @@ from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
-from actorjobs._support.framework_hooks import thread_hooks
+from actorjobs._support.framework_hooks import find_test_thread, thread_hooks
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -439,9 +439,12 @@ async def _invoke(current: StepTry) -> Any:
 
     current.journal.threads += 1
     try:
-        # The queue's concurrency already limits the threads, so do not share a limiter.
-        limiter = anyio.CapacityLimiter(1)
-        value, error, _ = await anyio.to_thread.run_sync(capture, abandon_on_cancel=True, limiter=limiter)
+        if test_thread := find_test_thread():
+            value, error, _ = BranchOutcome(await test_thread.call_sync(current.call_in_thread))
+        else:
+            # The queue's concurrency already limits the threads, so do not share a limiter.
+            limiter = anyio.CapacityLimiter(1)
+            value, error, _ = await anyio.to_thread.run_sync(capture, abandon_on_cancel=True, limiter=limiter)
     finally:
         current.journal.threads -= 1
     if error is not None:

@@ -13,7 +13,7 @@ from weakref import ref
 
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._model.transaction import STORE_CONNECTION
-from actorjobs._support.framework_hooks import transaction_checks
+from actorjobs._support.framework_hooks import is_in_atomic_block
 
 
 def track_connections() -> None:
@@ -77,4 +77,4 @@ def has_open_transaction(connections: list[Any], *, in_thread: bool) -> bool:
     """Return `True` if a connection is checked out or this thread is in a transaction."""
     if connections and any(map(_is_checked_out, connections)):
         return True
-    return in_thread and any(check() for check in transaction_checks)
+    return in_thread and is_in_atomic_block()

@@ -274,6 +274,9 @@ class Producer(DispatchMixin, Dispatcher):
         """
         return run_on_loop(self._session.loop, lambda: self.accept(envelope, tx=tx))
 
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        return run_on_loop(self._session.loop, lambda: self.accept_many(envelopes, tx=tx))
+
     @property
     def _session(self) -> _Session:
         if self._opened is None:

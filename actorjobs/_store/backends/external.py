@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from sqlalchemy import Connection, create_engine
 from sqlalchemy.dialects import registry
@@ -30,6 +30,7 @@ from actorjobs._store.sql.database import (
     unavailable_error,
     value_rejected,
 )
+from actorjobs._store.sql.dialect import Dialect
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -39,8 +40,22 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class Call(Protocol):
+    """An async function that calls `work` in the thread that owns the connection."""
+
+    async def __call__(self, work: Callable[[], T], /) -> T: ...
+
+
+async def _call_directly(work: Callable[[], T]) -> T:
+    return work()
+
+
 class ExternalDatabase:
-    """A `Database` whose coroutines never suspend, so `resolve_sync` can run them."""
+    """A `Database` that runs each transaction in the thread that owns the connection.
+
+    By default, that is the calling thread. The coroutines then never suspend, so
+    `resolve_sync` can run them.
+    """
 
     def __init__(
         self,
@@ -90,14 +105,24 @@ class ExternalDatabase:
         self._connection = connection
         self._atomic = atomic
         self._renew = renew
-        self._after_commit = after_commit
+        self.after_commit = after_commit
         self._guard_commit = guard_commit
         self._connect_error = connect_error
+        self._call: Call = _call_directly
+        self._dialect: Dialect | None = None
         self._pending = threading.local()
         """This thread's run counts for notifications not yet sent, by topic.
 
         A rollback does not reset the counts, so they can be too high.
         """
+
+    def bind(self, call: Call, dialect: Dialect) -> None:
+        """Run transactions through `call`, and writes with the store's session settings.
+
+        The settings require the tables, so migrations use an unbound database.
+        """
+        self._call = call
+        self._dialect = dialect
 
     @property
     def redacted_url(self) -> str:
@@ -131,19 +156,30 @@ class ExternalDatabase:
                 raise aborted_error()
             return work(connection, self._atomic)
 
+        return self._run_unwrapped(work_unless_aborted)
+
+    def _run_unwrapped(self, work: Callable[[Connection], T]) -> T:
         try:
-            return self._run_transaction(self._engine.connect, work_unless_aborted)
+            return self._run_transaction(self._engine.connect, work)
         except BaseException:
-            self._guard_commit(is_aborted)
+            if self._backend.is_aborted is not None:
+                self._guard_commit(self._backend.is_aborted)
             raise
 
     async def write(
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
-        return self.write_sync(work)
+        def work_with_settings(connection: Connection) -> T:
+            if self._dialect is None:
+                return work(connection)
+            with self._dialect.in_user_transaction(connection):
+                self._dialect.ensure_transaction(connection)
+                return work(connection)
+
+        return await self._call(partial(self.write_sync, work_with_settings))
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        return self._run_transaction(self._engine.connect, work)
+        return await self._call(partial(self._run_unwrapped, work))
 
     def _run_transaction(
         self, connected: Callable[[], AbstractContextManager[Connection]], work: Callable[[Connection], T]
@@ -185,7 +221,7 @@ class ExternalDatabase:
         send = self._backend.external_notify
         if send is not None:
             self._pending.__dict__[topic] = self._pending.__dict__.get(topic, 0) + count
-            self._after_commit(partial(self._send_pending, send, topic))
+            self.after_commit(partial(self._send_pending, send, topic))
 
     def _send_pending(self, send: Callable[[Any, str, float], None], topic: str) -> None:
         count = self._pending.__dict__.pop(topic, 0)
@@ -197,7 +233,12 @@ class ExternalDatabase:
                 self._renew()
 
     async def wipe(self, *, erased: bool) -> str | None:
-        return None
+        if self._backend.database_path(self.url) is None:
+            return None
+        return (
+            "The application's connection cannot purge erased data from SQLite's files. "
+            "Erase again with `actorjobs privacy erase`."
+        )
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
         return self.errors.code(error) in self.errors.retryable

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack
 
 from actorjobs._engine.attempt import slot_loan
-from actorjobs._engine.group_commit import GroupCommit
+from actorjobs._engine.group_commit import group_calls
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry
@@ -33,7 +33,9 @@ class StreamReader:
         get_run: Callable[[str], Awaitable[Run]],
         check_dependencies: Callable[[Run], Awaitable[None]],
     ) -> None:
-        self._polls = GroupCommit[tuple[str, int], StreamPage]("stream polls", store.streams.poll)
+        self._poll: Callable[[tuple[str, int]], Awaitable[StreamPage]] = group_calls(
+            store, "stream polls", store.streams.poll
+        )
         self._results = results
         self._get_run = get_run
         self._check_dependencies = check_dependencies
@@ -54,7 +56,7 @@ class StreamReader:
             while True:
                 self._results.check_open()
                 try:
-                    page = await self._polls.put((run.id, after))
+                    page = await self._poll((run.id, after))
                     if run.is_blocked and page.state == RunState.SCHEDULED and empty_polls % IDLE_POLLS == 0:
                         run = await self._get_run(run.id)
                         await self._check_dependencies(run)
@@ -64,8 +66,9 @@ class StreamReader:
                 if page.segments or (after >= page.last_id and page.state in TERMINAL):
                     return page.segments
                 if after >= page.last_id:
-                    if not empty_polls:  # The writer may need this handler's slot.
-                        waiting.enter_context(slot_loan.get())
+                    if not empty_polls:
+                        await self._results.check_can_wait()
+                        waiting.enter_context(slot_loan.get())  # The writer may need this handler's slot.
                     empty_polls += 1
                     await _next_tick(POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)
 

@@ -3,11 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
-from contextlib import contextmanager
+import weakref
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextvars import copy_context
+from typing import Any, TypeVar
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
+
+from actorjobs._jobs import running_context
+from actorjobs._support.framework_hooks import find_test_thread
+from actorjobs.errors import Cancel, InvalidOption
+from actorjobs.integrations.django._schema import database
+
+T = TypeVar("T")
+
+ROLLED_BACK = "its transaction was rolled back"
+rolled_back_runs: set[str] = set()
+"""The runs that a test has rolled back, which its harness may already have claimed."""
+
+
+def scope_connections() -> AbstractAsyncContextManager[object]:
+    """Give a handler its own connections, unless it shares the transaction of a test."""
+    return ScopedConnections() if find_test_thread() is None else _after_test_code()
+
+
+@asynccontextmanager
+async def _after_test_code() -> AsyncGenerator[None]:
+    """Wait for the code that occupies the test's thread, which may yet roll back the run."""
+    await bridge.call_sync(lambda: None)
+    if (ctx := running_context()) is not None and ctx.run_id in rolled_back_runs:
+        raise Cancel(ROLLED_BACK)
+    yield
 
 
 class ScopedConnections(ThreadSensitiveContext):
@@ -47,7 +75,46 @@ def fresh_connections() -> Generator[None]:
         close_old_connections()
 
 
-def is_in_atomic_block() -> bool:
-    """Return `True` if this thread is inside `atomic()`, other than a `TestCase`'s own."""
-    blocks = (block for connection in connections.all(initialized_only=True) for block in connection.atomic_blocks)
-    return any(not getattr(block, "_from_testcase", False) for block in blocks)
+class DjangoBridge:
+    """The `ThreadBridge` for Django, whose connections belong to threads."""
+
+    def is_in_transaction(self) -> bool:
+        opened = connections.all(initialized_only=True)
+        return any(
+            connection.in_atomic_block or (connection.connection and not connection.autocommit) for connection in opened
+        )
+
+    def is_in_atomic_block(self) -> bool:
+        return any(map(_has_atomic_block, connections.all(initialized_only=True)))
+
+    def on_rollback(self, call: Callable[[], object]) -> None:
+        def on_commit() -> None:
+            finalizer.detach()
+
+        # Django has no rollback hook, but a rollback drops the commit hooks.
+        if _has_atomic_block(connections[database()]):
+            finalizer = weakref.finalize(on_commit, call)
+            connections[database()].on_commit(on_commit)
+
+    def has_sync_caller(self) -> bool:
+        # asgiref has no public API for this. A `sync_to_async` call would tell, but at the cost of a thread per run.
+        return getattr(AsyncToSync.executors, "current", None) is not None
+
+    def call_async(self, make: Callable[[], Awaitable[T]]) -> T:
+        async def work() -> T:
+            return await make()
+
+        if asyncio._get_running_loop() is not None:
+            raise InvalidOption("Cannot make a blocking call on an event loop. Use `await` instead.")
+        return copy_context().run(async_to_sync(work))
+
+    async def call_sync(self, work: Callable[[], T]) -> T:
+        return await sync_to_async(work)()
+
+
+def _has_atomic_block(connection: Any) -> bool:
+    """Return `True` if the connection is inside `atomic()`, other than a `TestCase`'s own."""
+    return any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+
+
+bridge = DjangoBridge()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib.metadata import PackageNotFoundError, version
 from inspect import isfunction
 from typing import Any, Final, TypeVar
 
+import django
 from typing_extensions import Unpack
 
 from actorjobs._jobs import JobOptions
@@ -16,11 +18,19 @@ from actorjobs.integrations.django._arguments import check_names
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MODULES = ("jobs", "tasks")
-"""The modules of each app that are searched for jobs and tasks."""
-
 OPTIONS: Final = "actorjobs"
 """The function attribute that holds the job options."""
+
+
+def _has_backport() -> bool:
+    try:
+        return tuple(map(int, version("django-tasks").split(".")[:2])) >= (0, 12)
+    except PackageNotFoundError:
+        return False
+
+
+HAS_TASKS: Final = django.VERSION >= (6, 0) or _has_backport()
+"""Whether `django.tasks` is available, or a version of its backport with the same API."""
 
 
 def job_options(**options: Unpack[JobOptions]) -> Callable[[F], F]:

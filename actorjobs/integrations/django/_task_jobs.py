@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
+import sys
 from asyncio import CancelledError
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from inspect import iscoroutinefunction
 from traceback import format_exception
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
-from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.base import TaskError
-from django.tasks.signals import task_finished, task_started
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
-from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from actorjobs._jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
 from actorjobs._jobs.declare.discovery import get_definition
-from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason
@@ -37,9 +34,21 @@ from actorjobs.errors import (
 )
 from actorjobs.integrations.django._arguments import task_limit, task_uniqueness
 from actorjobs.integrations.django._options import OPTIONS
+from actorjobs.integrations.django._task_api import (
+    BaseTaskBackend,
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResult,
+    TaskResultStatus,
+    normalize_json,
+    task_backends,
+    task_finished,
+    task_started,
+)
 
 ANY_TASK = "django:task"
-"""The catch-all job for tasks that workers cannot discover in a `tasks` module."""
+"""The catch-all job for tasks that workers cannot discover."""
 
 ONCE = Retry(attempts=1)
 """The default policy of one attempt, since Django treats any exception as final.
@@ -48,8 +57,11 @@ The task runs again only if its worker is lost.
 """
 
 
-_definitions: dict[str, Definition] = {}
-"""The job for each task, by task name."""
+_definitions: dict[Callable[..., Any], Definition] = {}
+"""The job for each task function."""
+
+_startup_tasks: list[Task[..., Any]] = []
+"""The tasks that were defined during `django.setup()`, which every process runs."""
 
 
 class BaseBackend(BaseTaskBackend):
@@ -58,36 +70,41 @@ class BaseBackend(BaseTaskBackend):
     The backend imports the runtime, so the runtime cannot import the backend.
     """
 
+    def validate_task(self, task: Task[..., Any]) -> None:
+        """Validate a task. Django calls this method whenever it creates one."""
+        super().validate_task(task)
+        if not apps.ready:
+            _startup_tasks.append(task)
+
 
 def discover_task_jobs(modules: Sequence[ModuleType]) -> list[Definition]:
-    """Return the catch-all job and a job for each task that the modules define."""
-    candidates: list[Any] = [value for module in modules for value in vars(module).values() if isinstance(value, Task)]
-    module_names = {module.__name__ for module in modules}
-    tasks = {task.module_path: task for task in candidates if task.func.__module__ in module_names}
-    _definitions.update({name: task_to_job(task) for name, task in tasks.items() if _is_job_name(name)})
-    definition_adapters[Task] = _get_definition  # This lets child processes resolve a task to its job.
-    return [get_definition(job(ANY_TASK, retry=ONCE)(perform)), *_definitions.values()]
-
-
-def _get_definition(task: Task[..., Any]) -> Definition:
-    """Return the job for a task.
-
-    Raises:
-        InvalidOption: The task is not defined in a `tasks` module.
-    """
-    if (definition := _definitions.get(task.module_path)) is None:
-        raise InvalidOption(f"{task.module_path} is not a job. Move it to its app's `tasks` module.")
-    return definition
+    """Return the catch-all job, and a job per task from the modules or from startup."""
+    # `isinstance` would evaluate lazy objects.
+    found = [value for module in modules for value in vars(module).values() if issubclass(type(value), Task)]
+    named = [task_to_job(task) for task in (*_startup_tasks, *found) if is_job_name(task.module_path)]
+    return [get_definition(job(ANY_TASK, retry=ONCE, display_fields=["task"])(perform)), *named]
 
 
 def task_queues() -> dict[str, Queue]:
     """Return the queues of the actorjobs backends in `settings.TASKS`."""
-    backends = (backend for backend in task_backends.all(initialized_only=False) if isinstance(backend, BaseBackend))
-    return {queue: Queue() for backend in backends for queue in sorted(backend.queues)}
+    queues: list[str] = []
+    for alias in task_backends:
+        with suppress(ImproperlyConfigured):  # Django raises the error for the tasks that use this backend.
+            if isinstance(backend := task_backends[alias], BaseBackend):
+                queues += sorted(backend.queues)
+    return dict.fromkeys(queues, Queue())
 
 
 def task_to_job(task: Task[..., Any]) -> Definition:
-    """Build a job with the task's name and options."""
+    """Return a job with the task's name and options."""
+    if task.func not in _definitions:
+        # `using()` may have changed the queue of this copy of the task.
+        declared = getattr(sys.modules[task.func.__module__], task.name, None)
+        _definitions[task.func] = _build_job(cast("Task[..., Any]", declared) if isinstance(declared, Task) else task)
+    return _definitions[task.func]
+
+
+def _build_job(task: Task[..., Any]) -> Definition:
     task_options: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **task_options}
     unique = options.pop("unique", None)
@@ -104,7 +121,7 @@ def task_to_job(task: Task[..., Any]) -> Definition:
     )
 
 
-def _is_job_name(name: str) -> bool:
+def is_job_name(name: str) -> bool:
     try:
         return check_job_name(name) == name
     except InvalidOption:
@@ -142,7 +159,7 @@ def _send_signals(result: TaskResult[..., Any]) -> Generator[list[TaskContext[..
     try:
         yield [TaskContext(task_result=result)] if result.task.takes_context else []
     except BaseException as error:
-        if _is_terminal(error):
+        if _is_terminal(error, result.task):
             task_error = TaskError(
                 exception_class_path=_class_path(type(error)), traceback="".join(format_exception(error))
             )
@@ -150,7 +167,7 @@ def _send_signals(result: TaskResult[..., Any]) -> Generator[list[TaskContext[..
         raise
 
 
-def _is_terminal(error: BaseException) -> bool:
+def _is_terminal(error: BaseException, task: Task[..., Any]) -> bool:
     """Return `True` if no further attempt will follow the error.
 
     This mirrors the worker's `classify`. The signal cannot wait for the worker's
@@ -164,7 +181,7 @@ def _is_terminal(error: BaseException) -> bool:
         return False
     if isinstance(inner, RetryLater | CancelledError | AttemptCanceled):
         return ctx.is_last_attempt
-    return ctx.is_last_attempt or (ctx.job in _definitions and not _definitions[ctx.job].retry.allows(error))
+    return ctx.is_last_attempt or (ctx.job != ANY_TASK and not task_to_job(task).retry.allows(error))
 
 
 def _finish(result: TaskResult[..., Any], status: TaskResultStatus, value: Any = None) -> None:

@@ -3,15 +3,16 @@
 from collections.abc import Mapping
 from typing import Any
 
-import django
 from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 
 from actorjobs._jobs.declare.schedule import envelope_adapters
+from actorjobs._jobs.definition import Definition, definition_adapters
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
-from actorjobs._support.framework_hooks import around_calls, around_threads, first_imports, transaction_checks
-from actorjobs.integrations.django._connections import ScopedConnections, fresh_connections, is_in_atomic_block
+from actorjobs._support.framework_hooks import around_calls, around_threads, first_imports, thread_bridges
+from actorjobs.integrations.django._connections import bridge, fresh_connections, scope_connections
+from actorjobs.integrations.django._options import HAS_TASKS
 from actorjobs.integrations.django._schema import sync_schema
 
 
@@ -30,9 +31,9 @@ class ActorjobsConfig(AppConfig):
         """
         dispatch_by_default(_runtime)
         post_migrate.connect(sync_schema, sender=self)
-        around_calls.append(ScopedConnections)
+        around_calls.append(scope_connections)
         around_threads.append(fresh_connections)
-        transaction_checks.append(is_in_atomic_block)
+        thread_bridges.append(bridge)
         first_imports.append("actorjobs.integrations.django.main")
 
 
@@ -45,9 +46,9 @@ def _runtime() -> Dispatcher:
     Raises:
         InvalidOption: `settings.ACTORJOBS` is invalid.
     """
-    from actorjobs.integrations.django.runtime import runtime
+    from actorjobs.integrations.django.runtime import get_runtime
 
-    return runtime
+    return get_runtime()
 
 
 def _scheduled(task: Any, kwargs: Mapping[str, Any]) -> Envelope:
@@ -56,7 +57,14 @@ def _scheduled(task: Any, kwargs: Mapping[str, Any]) -> Envelope:
     return build_scheduled_envelope(task, kwargs)
 
 
-if django.VERSION >= (6, 0):  # This cannot wait for `ready`, because models may import a module that defines schedules.
-    from django.tasks import Task
+def _to_job(task: Any) -> Definition:
+    from actorjobs.integrations.django._task_jobs import task_to_job
+
+    return task_to_job(task)
+
+
+if HAS_TASKS:  # This cannot wait for `ready`, because models may import a module that defines schedules.
+    from actorjobs.integrations.django._task_api import Task
 
     envelope_adapters[Task] = _scheduled
+    definition_adapters[Task] = _to_job

@@ -7,6 +7,8 @@ import django
 
 django.setup()
 
-from actorjobs.integrations.django.runtime import runtime  # noqa: E402
+from actorjobs.integrations.django.runtime import get_runtime  # noqa: E402
 
 __all__ = ["runtime"]
+
+runtime = get_runtime()

@@ -10,7 +10,7 @@ from typing import Any
 
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Accepted, Envelope, Outcome, RunState, Transition
+from actorjobs._model.run import Accepted, Envelope, Observation, Outcome, RunState, Transition
 from actorjobs.telemetry._conventions import PROCESS, SEND, Destination
 from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters
@@ -126,9 +126,10 @@ class RunMetrics:
                 waited = max((claim.claimed_at - claim.inserted_at).total_seconds(), 0.0)
                 self._meters.record(metrics.RUN_DURATION, waited + settlement.seconds, (*attributes, state.value))
 
-    def record_finished(self, queue: str, job: str, tenant: str | None, state: RunState) -> None:
-        """Record a waiting run that was canceled or expired."""
-        self._count_finished(self._run_attributes(queue, job, tenant), state)
+    def record_change(self, change: Observation) -> None:
+        """Count a run that finished without an attempt."""
+        if change.event in ("canceled", "dead_lettered", "expired") and change.queue and change.job and change.state:
+            self._count_finished(self._run_attributes(change.queue, change.job, change.tenant), change.state)
 
     def _count_finished(self, attributes: tuple[str, str, str | None], state: RunState) -> None:
         self._meters.count(metrics.RUNS, (*attributes, state.value))

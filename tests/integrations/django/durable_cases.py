@@ -5,9 +5,7 @@ from __future__ import annotations
 import time
 from functools import partial
 from typing import Any
-from unittest import skipIf
 
-import django
 import pytest
 from anyio.from_thread import start_blocking_portal
 from django.test import TestCase, TransactionTestCase
@@ -25,8 +23,6 @@ from tests.integrations.django.shop.durable import (
     welcome,
 )
 from tests.integrations.django.shop.models import Order
-
-needs_tasks = skipIf(django.VERSION < (6, 0), "django.tasks requires Django 6.")
 
 
 class OnAWorker(TransactionTestCase):
@@ -57,14 +53,12 @@ class OnAWorker(TransactionTestCase):
     def test_dispatch_between_steps_is_refused(self) -> None:
         self.assert_refused(send_between_steps.dispatch_sync("job"), "outside of a step")
 
-    @needs_tasks
     def test_enqueue_between_steps_is_refused(self) -> None:
         self.assert_refused(send_between_steps.dispatch_sync("task"), "outside of a step")
 
     def test_dispatch_in_a_retried_step_happens_once(self) -> None:
         self.assert_sent_once("job")
 
-    @needs_tasks
     def test_enqueue_in_a_retried_step_happens_once(self) -> None:
         self.assert_sent_once("task")
 
@@ -103,7 +97,7 @@ class WithTestingHelpers(TestCase):
 
 
 class Inline(TransactionTestCase):
-    """An inline `def` handler has its own thread, so it cannot share a test's transaction."""
+    """Without a test transaction, an inline `def` handler has its own thread."""
 
     def test_atomic_block_around_a_step_is_refused(self) -> None:
         with InlineDispatcher(), pytest.raises(aj.NotDurable, match="transaction"):

@@ -41,7 +41,7 @@ from tests.integrations.django.shop.models import Order
 
 def get_state(run_id: str) -> RunState | None:
     try:
-        return runtime._sync_client.read(run_id)[0].state
+        return runtime._read_sync(run_id)[0].state
     except RunNotFound:
         return None
 
@@ -104,7 +104,7 @@ class InTransactions(TransactionTestCase):
         first = keyed.dispatch_sync(1)
         second = keyed.dispatch_sync(1)
         assert (second.id, second.existing) == (first.id, True)
-        assert runtime._sync_client.read(first.id)[0].inserted_at.tzinfo is not None
+        assert runtime._read_sync(first.id)[0].inserted_at.tzinfo is not None
         connections.close_all()
 
 

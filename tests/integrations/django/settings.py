@@ -3,7 +3,6 @@
 import os
 from urllib.parse import unquote, urlsplit
 
-import django
 import pymysql
 
 # Django requires mysqlclient, which needs a compiler. PyMySQL is compatible but numbers its versions differently.
@@ -32,13 +31,24 @@ INSTALLED_APPS = ["actorjobs.integrations.django", "tests.integrations.django.sh
 ACTORJOBS = {"schedules": "tests.integrations.django.shop.jobs.SCHEDULES", "queues": {"emails": 3}}
 ACTORJOBS["jobs"] = "tests.integrations.django.shop.durable.JOBS"
 ACTORJOBS |= dict.fromkeys(os.environ.get("EXTRA_SETTINGS", "").split())
-if django.VERSION >= (6, 0):
-    INSTALLED_APPS += ["tests.integrations.django.errands", *os.environ.get("MORE_APPS", "").split()]
-    TASKS = {
-        "default": {
-            "BACKEND": "actorjobs.integrations.django.backend.TaskBackend",
-            "QUEUES": ["default", "queue_1"],
-        }
+if os.environ.get("WITH_HOOKS"):
+    HOOKS = "tests.integrations.django.shop.hooks"
+    ACTORJOBS |= {
+        "middleware": [f"{HOOKS}.AddOne"],
+        "dispatch_middleware": [f"{HOOKS}.add_tag"],
+        "observers": [f"{HOOKS}.observe"],
+        "policy": f"{HOOKS}.DenyGuests",
+        "schedules": ["tests.integrations.django.shop.jobs.SCHEDULES"],
+        "keep_logs": "INFO",
+        "on_lease_loss": "continue",
+        "dispatch_timeout": 600,
+        "broker": "embedded",
+        "namespace": "shop.eu",
     }
+INSTALLED_APPS += ["tests.integrations.django.errands", *os.environ.get("MORE_APPS", "").split()]
+TASKS = {
+    "default": {"BACKEND": "actorjobs.integrations.django.backend.TaskBackend", "QUEUES": ["default", "queue_1"]},
+    "unloadable": {"BACKEND": "does.not.Exist"},
+}
 USE_TZ = True
 SECRET_KEY = "for tests"

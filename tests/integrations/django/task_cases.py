@@ -8,9 +8,6 @@ from datetime import timedelta
 import pytest
 from anyio.from_thread import start_blocking_portal
 from django.db import connection, transaction
-from django.tasks import TaskResult, TaskResultStatus, task
-from django.tasks.exceptions import TaskResultDoesNotExist
-from django.tasks.signals import task_finished
 from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
@@ -18,8 +15,11 @@ import actorjobs as aj
 from actorjobs._jobs.declare.schedule import envelope_for_tick
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
+from actorjobs.integrations.django._task_api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
 from actorjobs.integrations.django._task_jobs import ANY_TASK
 from actorjobs.integrations.django.runtime import runtime
+from tests.integrations.django.errands import search, startup
+from tests.integrations.django.errands.api import task
 from tests.integrations.django.errands.tasks import (
     Declined,
     add,
@@ -82,8 +82,17 @@ class Tasks(TransactionTestCase):
         assert [added.return_value, numbered.return_value, undiscovered.return_value] == [3, 1, -7]
         assert (failed.status, failed.attempts) == (TaskResultStatus.FAILED, 2)
         assert [error.exception_class for error in failed.errors] == [Declined] * 2
-        jobs = [runtime._sync_client.read(result.id)[0].job for result in (added, undiscovered)]
+        jobs = [runtime._read_sync(result.id)[0].job for result in (added, undiscovered)]
         assert jobs == [add.module_path, ANY_TASK]
+
+    def test_imported_and_startup_tasks_have_their_own_names(self) -> None:
+        results = [search.reindex.enqueue(), startup.warm_up.enqueue()]
+        perform(*results)
+        assert [runtime._read_sync(result.id)[0].job for result in results] == [
+            result.task.module_path for result in results
+        ]
+        assert [result.return_value for result in results] == ["indexed", "warm"]
+        assert runtime.has_job(search.optimize.name)
 
     def test_finished_signal_is_sent_only_for_finished_runs(self) -> None:
         finished: list[TaskResult] = []
@@ -114,11 +123,11 @@ class Tasks(TransactionTestCase):
     def test_priority_queue_and_run_after_are_mapped(self) -> None:
         later = timezone.now() + timedelta(hours=1)
         result = add.using(priority=-30, queue_name="queue_1", run_after=later).enqueue(1, 2)
-        run, _ = runtime._sync_client.read(result.id)
+        run, _ = runtime._read_sync(result.id)
         assert (run.priority, run.queue, run.available_at) == (2, "queue_1", later)
         assert add.get_result(result.id).task == result.task
         priorities = [
-            runtime._sync_client.read(add.using(priority=priority).enqueue(1, 2).id)[0].priority
+            runtime._read_sync(add.using(priority=priority).enqueue(1, 2).id)[0].priority
             for priority in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
@@ -129,7 +138,7 @@ class Tasks(TransactionTestCase):
             connection.close()
             before = timezone.now()
             later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
-            assert runtime._sync_client.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
+            assert runtime._read_sync(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
             result = add.enqueue(1, 2)
             perform(result)
             slack = timedelta(hours=1)  # Allow for clock skew. A time zone bug would be off by nine hours.
@@ -175,8 +184,8 @@ class Tasks(TransactionTestCase):
 
     def test_task_can_be_scheduled(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
-        [accepted] = runtime._sync_client.accept(
-            [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)]
+        [accepted] = runtime._accept_many_sync(
+            [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)], None
         )
         result = add.get_result(accepted.run_id)
         perform(result)

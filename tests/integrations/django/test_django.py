@@ -111,14 +111,24 @@ show("postgresql", gssencmode="disable")
     ]
 
 
-@pytest.mark.parametrize("cases", ["job_cases", "durable_cases", "transaction_cases"])
-def test_jobs(tmp_path: Path, cases: str) -> None:
-    run_cases(f"sqlite:///{tmp_path}/django.db", cases)
+@pytest.mark.slow
+def test_jobs(tmp_path: Path) -> None:
+    run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases", "view_cases")
+
+
+def test_views_and_test_helpers_in_memory() -> None:
+    run_cases("sqlite:///:memory:", "helper_cases", "view_cases.Managing")
+
+
+@pytest.mark.slow
+def test_options(tmp_path: Path) -> None:
+    run_cases(f"sqlite:///{tmp_path}/django.db", "option_cases", WITH_HOOKS="1")
 
 
 @pytest.mark.long
 def test_jobs_on_a_server(server_url: str) -> None:
     run_cases(server_url, "job_cases", "durable_cases", "transaction_cases")
+    run_cases(server_url, "option_cases", WITH_HOOKS="1")
 
 
 @needs_tasks
@@ -134,13 +144,12 @@ def test_upstream_task_backend_tests(tmp_path: Path, upstream_tests: Path) -> No
     )
 
 
-@needs_tasks
 @pytest.mark.core
-def test_tasks_on_a_server(server_url: str) -> None:
-    run_cases(server_url, "task_cases")
+def test_tasks_views_and_test_helpers_on_a_server(server_url: str) -> None:
+    run_cases(server_url, "task_cases", "view_cases", "helper_cases")
 
 
-@needs_tasks
+@pytest.mark.slow
 def test_tasks_with_encryption(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "task_cases", ACTORJOBS_ENCRYPTION_KEYS=aj.Keys.generate())
 

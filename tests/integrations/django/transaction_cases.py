@@ -56,7 +56,7 @@ class Statements(TransactionTestCase):
 
     @skipUnless(connection.vendor == "postgresql", "The case is specific to PostgreSQL.")
     def test_notification_addresses_two_of_many_workers(self) -> None:
-        store = runtime._sync_client.store
+        store = runtime._framework_client.store
         query("LISTEN actorjobs")
         self.addCleanup(connection.close)
         received: list[str] = []
@@ -93,14 +93,14 @@ class Statements(TransactionTestCase):
 
     def test_large_payloads_in_a_group_are_stored_unchanged(self) -> None:
         group = [aj.Envelope(job="other", queue="default", payload='é"\\{},%s' * size) for size in (2000, 1, 3000)]
-        runtime._sync_client.accept(group)
-        assert [runtime._sync_client.read(sent.id)[0].payload for sent in group] == [sent.payload for sent in group]
+        runtime._accept_many_sync(group, None)
+        assert [runtime._read_sync(sent.id)[0].payload for sent in group] == [sent.payload for sent in group]
 
     def test_bulk_dispatch_is_atomic_in_autocommit_mode(self) -> None:
         first = double.envelope(1)
         crash = mock.patch(f"{admission.__name__}.take_over", side_effect=ZeroDivisionError)  # After the insert.
         with crash, pytest.raises(ZeroDivisionError):
-            runtime._sync_client.accept([first, double.envelope(2)])
+            runtime._accept_many_sync([first, double.envelope(2)], None)
         assert get_state(first.id) is None
 
 

@@ -6,10 +6,10 @@ import asyncio
 import os
 import threading
 
-from django.tasks import TaskContext, task
-
 import actorjobs as aj
+import tests.integrations.django.errands.search  # noqa: F401
 from actorjobs.integrations.django import job_options
+from tests.integrations.django.errands.api import TaskContext, task
 
 
 @task

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections, transaction
 
 import actorjobs as aj
@@ -139,3 +139,47 @@ def count_logged() -> int:
     logged = len(connections["default"].queries)
     Order.objects.count()
     return logged
+
+
+@aj.job("shop:report")
+async def report(ctx: aj.JobContext) -> str:
+    await ctx.progress(0.5, "halfway")
+    await ctx.write_stream("page")
+    return "done"
+
+
+@aj.job("shop:approve")
+async def approve(ctx: aj.DurableContext) -> Any:
+    return await ctx.wait_for("verdict")
+
+
+@aj.job("shop:extend_batch", retry=aj.Retry(2, aj.Fixed(0)))
+def extend_batch(ctx: aj.JobContext) -> None:
+    """Add one run that commits, and one per attempt that rolls back."""
+    ctx.batch.dispatch_sync(double, 0)
+    with transaction.atomic():
+        ctx.batch.dispatch_sync(double, ctx.attempt)
+        transaction.set_rollback(True)
+    if ctx.attempt == 1:
+        raise aj.RetryLater(0)
+
+
+@aj.job("shop:chain_in_atomic")
+async def chain_in_atomic() -> None:
+    """Roll back a chain that was dispatched on the worker's own event loop."""
+
+    @transaction.atomic
+    def roll_back() -> None:
+        async_to_sync(aj.chain(double.step(1), double.step()).dispatch)()
+        transaction.set_rollback(True)
+
+    await sync_to_async(roll_back)()
+
+
+@aj.job("shop:chain_isolated", queue="isolated", isolation="process")
+async def chain_isolated() -> str:
+    try:
+        await chain_in_atomic()
+    except aj.InvalidOption as error:
+        return str(error)
+    return "dispatched"

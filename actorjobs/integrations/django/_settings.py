@@ -1,0 +1,112 @@
+"""Convert `settings.ACTORJOBS` to the arguments of the runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from importlib import import_module
+from inspect import signature
+from types import ModuleType
+from typing import Any, cast
+
+from django.conf import settings
+
+from actorjobs._jobs.declare.discovery import find_definitions
+from actorjobs._jobs.registry import with_submodules
+from actorjobs._runtime import Runtime
+from actorjobs._support.text import did_you_mean
+from actorjobs.errors import InvalidOption
+from actorjobs.integrations.django._discovery import discover_modules
+from actorjobs.integrations.django._options import HAS_TASKS
+
+LISTS = frozenset({"jobs", "schedules", "middleware", "dispatch_middleware", "observers"})
+"""The options that hold a list of objects."""
+
+OBJECTS = frozenset(
+    {
+        "queues",
+        "context",
+        "defaults",
+        "policy",
+        "encryption",
+        "tracer_provider",
+        "meter_provider",
+        "clock",
+        "random",
+        "metric_tenants",
+    }
+)
+"""The other options for which a string can only be a dotted path."""
+
+URLS = frozenset({"store", "broker"})
+"""The options that hold a URL, or the dotted path of a function that returns one."""
+
+INSTANCES = frozenset({"middleware", "dispatch_middleware", "observers", "policy"})
+"""The options for which a path may name a class to instantiate, as in `MIDDLEWARE`."""
+
+
+def load_options() -> dict[str, Any]:
+    """Return the runtime's arguments, including the jobs and queues that the apps define.
+
+    Raises:
+        InvalidOption: A setting is unknown, or a dotted path cannot be imported.
+    """
+    configured: Mapping[str, Any] = getattr(settings, "ACTORJOBS", {})
+    valid_names = {"database", *signature(Runtime).parameters}
+    for name in configured:
+        if name not in valid_names:
+            raise InvalidOption(f"Unknown setting {name!r} in ACTORJOBS.{did_you_mean(name, valid_names)}")
+    options = {name: _resolve(name, value) for name, value in configured.items()}
+    jobs: list[Any] = options.setdefault("jobs", [])
+    modules = discover_modules()
+    jobs += [definition for module in modules for definition in find_definitions(module)]
+    if HAS_TASKS:
+        from actorjobs.integrations.django._task_jobs import discover_task_jobs, task_queues
+
+        modules += [module for job in jobs if isinstance(job, ModuleType) for module in with_submodules(job)]
+        jobs += discover_task_jobs(modules)
+        options["queues"] = task_queues() | (options.get("queues") or {})
+    return options
+
+
+def _resolve(name: str, value: Any) -> Any:
+    if name in LISTS:
+        return _resolve_list(name, value)
+    if name == "queues" and isinstance(value, Mapping):
+        return {queue: _import(name, item) for queue, item in cast("Mapping[str, Any]", value).items()}
+    return _import(name, value) if name in OBJECTS or (name in URLS and _is_path(value) and "." in value) else value
+
+
+def _resolve_list(name: str, value: Any) -> list[Any]:
+    """Return the objects of a list in which a path may name an object or another list."""
+    resolved = _import(name, value)
+    if isinstance(resolved, list | tuple):
+        return [member for item in cast("list[Any]", resolved) for member in _resolve_list(name, item)]
+    return [resolved]
+
+
+def _is_path(value: object) -> bool:
+    return isinstance(value, str) and all(part.isidentifier() for part in value.split("."))
+
+
+def _import(name: str, value: Any) -> Any:
+    """Import the object that a string names. Return any other value unchanged."""
+    if not isinstance(value, str):
+        return value
+    if not _is_path(value) or ("." not in value and name != "jobs"):  # The string may be a secret, such as a key.
+        raise InvalidOption(
+            f"Expected ACTORJOBS[{name!r}] to hold an object or a dotted path, got another kind of string. "
+            f"Define the object in a module, and use a path such as 'myapp.jobs.{name.upper()}'."
+        )
+    try:
+        target = _import_path(value)
+    except ImportError as error:
+        raise InvalidOption(f"Cannot import {value!r} for ACTORJOBS[{name!r}]: {error}. Check the path.") from error
+    return target() if name in INSTANCES and isinstance(target, type) else target
+
+
+def _import_path(path: str) -> Any:
+    """Import a module, or an attribute of a module."""
+    parent, _, name = path.rpartition(".")
+    return (
+        getattr(import_module(parent), name) if parent and hasattr(import_module(parent), name) else import_module(path)
+    )

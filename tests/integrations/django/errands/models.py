@@ -1,0 +1,1 @@
+from tests.integrations.django.errands import startup  # noqa: F401
