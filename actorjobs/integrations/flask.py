@@ -3,13 +3,20 @@
 Requires `actorjobs[flask]`.
 """
 
+# The extension is part of the runtime that it configures.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import atexit
+import inspect
+import logging
 import os
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack
+import traceback
+import weakref
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context
 from functools import cached_property, partial
 from typing import Any
@@ -20,16 +27,26 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
+from actorjobs._jobs import running_context
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime import Runtime
+from actorjobs._runtime.inline import LocalBackend
+from actorjobs._runtime.runtime import get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
+from actorjobs._support.framework_hooks import around_calls, around_threads
 from actorjobs.errors import InvalidOption, describe
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["ActorJobs"]
 
+logger = logging.getLogger("actorjobs.runtime")
+
 _NAME = "actorjobs"
+
+_extensions = weakref.WeakValueDictionary[int, "ActorJobs"]()
+"""The extensions in this process, oldest first."""
 
 
 class ActorJobs:
@@ -39,6 +56,9 @@ class ActorJobs:
     Nothing is opened at import time, so the application can be preloaded, forked, or
     imported by a worker. Runs that a view dispatches join the trace in the request's
     `traceparent` header.
+
+    Each attempt of the runtime's jobs gets its own application context. The worker must
+    therefore load a module that creates the application.
 
     Attributes:
         runtime: The runtime that dispatches inside the application context use.
@@ -71,11 +91,16 @@ class ActorJobs:
         self._resolve_tenant = tenant
         self._clients: dict[int, tuple[threading.Lock, ExitStack]] = {}
         """The client of each process ID. A child process must not close its parent's."""
+        self._app: Flask | None = None
+        self._has_warned = False
+        _extensions[id(self)] = self
         if app is not None:
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
         """Register the extension as `app.extensions["actorjobs"]`.
+
+        If there are several applications, handlers use the latest.
 
         Args:
             app: The application.
@@ -86,7 +111,9 @@ class ActorJobs:
         if _NAME in app.extensions:
             raise InvalidOption(f"The application {app.name!r} already has the extension. Call init_app() only once.")
         app.extensions[_NAME] = self
-        self.runtime._open_on_demand = self._open  # pyright: ignore[reportPrivateUsage]
+        self.runtime._open_on_demand = self._open
+        self._app = app
+        self.runtime._options.child_imports[:] = _find_importing_modules()[:1]
         # Unlike a pair of request hooks, this runs after authentication and instrumentation in any order of
         # registration, and an error in another hook cannot leave the tenant set for the next request.
         vars(app)["dispatch_request"] = partial(self._call_view, app.dispatch_request)
@@ -109,6 +136,17 @@ class ActorJobs:
                 # The client outlives this request, so it must not inherit its tenant or trace.
                 Context().run(stack.enter_context, self.runtime.client_sync())
                 atexit.register(self.close)
+
+    def _new_context(self) -> AbstractContextManager[object]:
+        if self._app is not None:
+            return self._app.app_context()
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "Handlers have no Flask application context, because init_app() was not called in this process. "
+                "Point the worker at a module that calls your application factory, such as wsgi:runtime."
+            )
+        return nullcontext()
 
     @cached_property
     def _is_embedded(self) -> bool:
@@ -134,4 +172,33 @@ def _get_current_runtime() -> Runtime | None:
     return None if extension is None else extension.runtime
 
 
+def _find_importing_modules() -> list[str]:
+    """Return the modules whose import is running the calling code, innermost first."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "<module>")
+    names = (frame.f_globals["__name__"] for frame in frames if frame.f_globals.get("__spec__"))
+    return [name for name in names if name != "__main__"]
+
+
+def _handler_context(*, in_thread: bool) -> AbstractContextManager[object]:
+    """Return a new application context if the running handler's job belongs to an extension."""
+    ctx = running_context()
+    # An inline handler keeps its caller's context, and with it the caller's database session.
+    if ctx is None or (isinstance(ContextInternals(ctx).backend, LocalBackend) and has_app_context()):
+        return nullcontext()
+    owners = [extension for extension in _extensions.values() if extension.runtime.has_job(ctx.job)]
+    owners = [extension for extension in owners if extension.runtime is find_dispatcher(ctx.job)] or owners
+    # The teardown functions of a `def` handler must run in its thread, which owns its connections.
+    if not owners or not (in_thread or get_definitions(owners[-1].runtime)[ctx.job].is_async):
+        return nullcontext()
+    return owners[-1]._new_context()
+
+
+@asynccontextmanager
+async def _async_handler_context() -> AsyncGenerator[None]:
+    with _handler_context(in_thread=False):
+        yield
+
+
 application_dispatchers.append(_get_current_runtime)
+around_calls.append(_async_handler_context)
+around_threads.append(partial(_handler_context, in_thread=True))

@@ -7,19 +7,21 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
 import pytest
-from flask import Flask, abort, g, request
+from flask import Flask, abort, current_app, g, request
 from sqlalchemy import NullPool, create_engine
 
 import actorjobs as aj
 from actorjobs._jobs.dispatch.routing import dispatching_everywhere_through
 from actorjobs.integrations.flask import ActorJobs
-from actorjobs.testing import RecordingDispatcher
+from actorjobs.testing import InlineDispatcher, RecordingDispatcher
+from tests.integrations.flask_factory import jobs, wsgi
 from tests.support.waiting import TIMEOUT_SECONDS
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -152,3 +154,67 @@ async def check_gunicorn(url: str, worker: str, **variables: str) -> None:
         for order, response in enumerate(responses):
             run = await runtime.runs.get(response.text)
             assert (run.payload, run.tenant) == ({"order": order}, f"t{order}")
+
+
+def use_context() -> str:
+    assert "thread" not in g
+    g.thread = threading.get_ident()
+    return current_app.name
+
+
+in_thread = aj.job("flask:in_thread", retry=aj.Retry(1))(use_context)
+
+
+@aj.job("flask:on_loop", retry=aj.Retry(1))
+async def on_loop() -> str:
+    return use_context()
+
+
+@aj.job("flask:in_step", retry=aj.Retry(1))
+async def in_step(ctx: aj.DurableContext) -> str:
+    use_context()
+    return await ctx.step("name", use_context)
+
+
+async def test_each_handler_has_a_context_that_is_torn_down_in_its_thread(sqlite_url: str) -> None:
+    handlers = [in_thread, on_loop, in_step]
+    runtime = aj.Runtime(store=sqlite_url, jobs=handlers)
+    app = Flask("shop")
+    teardowns: list[bool] = []
+    app.teardown_appcontext(lambda _: teardowns.append(g.thread == threading.get_ident()))
+    ActorJobs(runtime, app)
+    other = ActorJobs(aj.Runtime(jobs=handlers), Flask("other"))
+    async with runtime:
+        assert [await (await job.dispatch()).result() for job in handlers * 2] == ["shop"] * 6
+    assert teardowns == [True] * 8
+    assert not other.runtime.is_open
+
+
+def test_inline_handler_keeps_the_context_of_its_caller() -> None:
+    app = Flask("shop")
+    ActorJobs(aj.Runtime(jobs=[in_thread]), app)
+    with InlineDispatcher(jobs=[in_thread]):
+        in_thread.dispatch_sync()
+        with app.app_context():
+            in_thread.dispatch_sync()
+            assert "thread" in g
+
+
+async def test_worker_warns_if_the_factory_was_not_called(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    extension = ActorJobs(aj.Runtime(store=sqlite_url, jobs=[mail]))
+    async with extension.runtime:
+        for _ in range(2):
+            await (await mail.dispatch()).result()
+    assert caplog.text.count("init_app() was not called") == 1
+
+
+@pytest.mark.slow
+async def test_child_process_calls_the_factory(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", sqlite_url)
+    async with jobs.runtime:
+        assert [await (await job.dispatch()).result() for job in (jobs.forked, jobs.spawned)] == [wsgi.app.name] * 2
+
+
+def test_in_memory_store_points_to_the_test_helpers(make_app: MakeApp) -> None:
+    with make_app("sqlite://").app_context(), pytest.raises(aj.InvalidOption, match="RecordingDispatcher"):
+        mail.dispatch_sync()
