@@ -38,7 +38,9 @@ class _BinaryFromDigits(BINARY):
     """
 
     def bind_expression(self, bindvalue: BindParameter[bytes]) -> ColumnElement[bytes]:
-        return func.unhex(bindvalue)
+        # SQLAlchemy 2.1 renders an empty list as `IN (unhex(NULL) AND (1 != 1))`. That is `IN (0)`, which matches
+        # almost every ID. With a second function, the value stays binary and matches none.
+        return func.unhex(func.concat(bindvalue))
 
 
 class MysqlSchema(SchemaAdapter):
