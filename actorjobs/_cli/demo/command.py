@@ -8,7 +8,7 @@ import os
 import secrets
 import shutil
 import signal
-import sys
+import sysconfig
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -23,7 +23,7 @@ from rich.table import Table
 import actorjobs as aj
 from actorjobs import _codec as codec
 from actorjobs._cli.connection import connected_store
-from actorjobs._cli.demo.jobs import Signup, deliver, make_runtime, welcome
+from actorjobs._cli.demo.jobs import deliver, make_runtime, welcome
 from actorjobs._cli.demo.rabbitmq import QueueMonitor, temporary_namespace
 from actorjobs._cli.demo.servers import Servers, running_servers
 from actorjobs._cli.demo.traces import TraceExport
@@ -41,6 +41,12 @@ CHUNK_SIZE = 500
 REFRESH_SECONDS = 0.2
 TIMEOUT_SECONDS = 900.0
 DATABASE = "actorjobs-demo.db"
+ENV_FILE = "actorjobs-demo.env"
+PROGRESS_LINES = 5
+INTRODUCTION = (
+    "This demo sends welcome emails and webhooks for over 2,000 signups, and its failures are intentional: some "
+    "input is invalid, both local servers reject requests at first, and a few users have unsubscribed."
+)
 
 
 @dataclass(frozen=True)
@@ -53,12 +59,16 @@ class Result:
     seconds: float
 
 
-def run_demo(*, with_dashboard: bool = False, with_rabbitmq: bool = False, otlp_url: str | None = None) -> int:
+def run_demo(
+    *, with_dashboard: bool = False, with_rabbitmq: bool = False, otlp_url: str | None = None, verbose: bool = False
+) -> int:
     """Run the demo, and return 1 if a check or the trace export fails.
 
     With `with_dashboard`, keep serving the dashboard until a signal arrives.
     """
     logging.getLogger("mail.log").setLevel(logging.CRITICAL)
+    if not verbose:  # The intentional failures are logged as warnings.
+        logging.getLogger("actorjobs").setLevel(logging.ERROR)
     # The random suffix keeps concurrent demos from deleting each other's data.
     namespace = f"demo-{datetime.now(UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     has_store_url = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
@@ -70,14 +80,21 @@ def run_demo(*, with_dashboard: bool = False, with_rabbitmq: bool = False, otlp_
     # Clean up after SIGTERM as after Ctrl-C, even in a background job, where the shell has disabled SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
-    demo = _run(settings, store, export, with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq)
+    demo = _run(settings, store, export, with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq, verbose=verbose)
     return 1 if asyncio.run(demo) else 0
 
 
 async def _run(
-    settings: Settings, store: str | None, export: TraceExport | None, *, with_dashboard: bool, with_rabbitmq: bool
+    settings: Settings,
+    store: str | None,
+    export: TraceExport | None,
+    *,
+    with_dashboard: bool,
+    with_rabbitmq: bool,
+    verbose: bool,
 ) -> Sequence[str]:
-    envelopes = read_signups()
+    print_paragraph(INTRODUCTION)
+    envelopes = read_signups(verbose=verbose)
     async with connected_store(settings) as connected:
         await connected.migrate()
     async with temporary_namespace(settings) if with_rabbitmq else nullcontext(), running_servers() as servers:
@@ -88,7 +105,7 @@ async def _run(
             monitor = QueueMonitor(settings) if with_rabbitmq else None
             async with nullcontext() if monitor is None else monitor.polling(servers.mail):
                 result = await dispatch_and_wait(runtime, envelopes)
-            await print_report(runtime, result)
+            await print_report(runtime, verbose=verbose)
             errors = list(await verify(runtime, servers, envelopes, result))
             if monitor is not None:
                 monitor.print_queues()
@@ -98,8 +115,10 @@ async def _run(
                 errors += await finish_export(export)
             for error in errors:
                 console().print(cell(f"ERROR: {error}"), style="bold red")
-            if not with_rabbitmq:
-                print_commands(runtime, settings.namespace, with_store_url=store is not None)
+            if not errors:
+                print_result(servers, result)
+            if not (with_rabbitmq or with_dashboard):
+                print_command(settings.namespace, store)
             if with_dashboard:
                 await serve(runtime, "127.0.0.1", DEFAULT_PORT)
     return errors
@@ -114,17 +133,34 @@ async def finish_export(export: TraceExport) -> Sequence[str]:
     return []
 
 
-def print_commands(runtime: aj.Runtime, namespace: str, *, with_store_url: bool) -> None:
-    """Print some commands for inspecting the runs."""
-    variables = f"ACTORJOBS_NAMESPACE={namespace}"
-    variables += f" ACTORJOBS_STORE_URL={runtime.store.url}" if with_store_url else ""
+def print_paragraph(text: str, style: str = "") -> None:
+    console().print(cell(text), style=style)
     print_line("")
-    print_line(f"All runs are in {runtime.store.url}. To inspect them:")
-    for command in ("runs count", "runs list --state dead_lettered", "runs show RUN"):
-        print_line(f"  {variables} {executable_name()} {command}")
 
 
-def read_signups() -> list[aj.Envelope]:
+def print_result(servers: Servers, result: Result) -> None:
+    """Print the result, which `verify` has compared with what the servers received."""
+    print_line(f"Actors kept {len(servers.mail.sessions)} SMTP connections open for all the emails.")
+    print_line(f"Idempotency keys dropped {plural(result.duplicates, 'duplicate signup')}.")
+    print_paragraph(
+        f"The {result.counts[aj.RunState.DEAD_LETTERED]} dead letters are the webhooks of the unsubscribed users."
+    )
+    print_paragraph(
+        f"Verified in {result.seconds:.1f} s: each of {result.created:,} users got exactly one email, and "
+        f"{plural(len(servers.web.accepted), 'webhook')} arrived.",
+        style="bold green",
+    )
+
+
+def print_command(namespace: str, store: str | None) -> None:
+    """Print a command that opens the runs. A file holds its settings, so it suits any shell."""
+    store_line = "" if store is None else f"ACTORJOBS_STORE_URL=sqlite:///{DATABASE}\n"
+    Path(ENV_FILE).write_text(f"ACTORJOBS_NAMESPACE={namespace}\n{store_line}", encoding="utf-8")
+    print_line("Explore the runs:")
+    print_line(f"  {executable_name()} dashboard --env-file {ENV_FILE}")
+
+
+def read_signups(*, verbose: bool) -> list[aj.Envelope]:
     """Build an envelope per valid signup, with its email as the idempotency key."""
     packaged = Path(str(resources.files("actorjobs._cli.demo").joinpath(FILE_NAME)))
     path = packaged if packaged.is_file() else Path(__file__).parents[3] / "examples" / FILE_NAME
@@ -132,12 +168,13 @@ def read_signups() -> list[aj.Envelope]:
     rejected: list[tuple[int, str]] = []
     for number, line in enumerate(path.read_bytes().splitlines(), start=1):
         try:
-            signup = Signup.model_validate(get_definition(welcome).encode_payload(codec.parse(line)))
+            signup = get_definition(welcome).payload.codec.adopt(codec.parse(line))
             envelopes.append(welcome.envelope(signup, idempotency_key=signup.email))
         except aj.PayloadInvalid as error:
             rejected.append((number, str(error)))
-    title = f"{plural(len(envelopes), 'signup')} read, {plural(len(rejected), 'invalid line')} rejected"
-    print_table(title, ("line", "reason"), rejected)
+    print_line(f"Read {len(envelopes):,} signups, and skipped {plural(len(rejected), 'invalid line')}.")
+    if verbose:
+        print_table("", ("line", "reason"), rejected)
     return envelopes
 
 
@@ -147,12 +184,18 @@ async def dispatch_and_wait(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope
     handles: list[aj.RunHandle[object]] = []
     for start in range(0, len(envelopes), CHUNK_SIZE):
         handles += await runtime.dispatch_many(envelopes[start : start + CHUNK_SIZE])
+    printed = 0
     with Live(refresh_per_second=8, transient=True) as live:
         while True:
             counts = await runtime.runs.count_by_state()
             seconds = time.monotonic() - started_at
             live.update(build_chart(counts, seconds))
-            if seconds > TIMEOUT_SECONDS or not any(counts[state] for state in counts.keys() - TERMINAL):
+            finished = sum(counts[state] for state in TERMINAL)
+            total = sum(counts.values())
+            if not live.console.is_interactive and PROGRESS_LINES * finished // total > printed:
+                printed = PROGRESS_LINES * finished // total
+                print_line(f"{seconds:5.1f} s  {finished:,} of {total:,} runs finished")
+            if seconds > TIMEOUT_SECONDS or finished == total:
                 break
             await asyncio.sleep(REFRESH_SECONDS)
     duplicates = sum(handle.existing for handle in handles)
@@ -169,14 +212,8 @@ def build_chart(counts: Mapping[aj.RunState, int], seconds: float) -> Table:
     return table
 
 
-async def print_report(runtime: aj.Runtime, result: Result) -> None:
-    """Print state counts, attempts per job, some dead letters, and a run's history."""
-    duplicates = plural(result.duplicates, "duplicate")
-    print_table(
-        f"{plural(result.created, 'signup')} accepted ({duplicates}) in {result.seconds:.1f} s",
-        ("state", "runs"),
-        [(state, number) for state, number in result.counts.items() if number],
-    )
+async def print_report(runtime: aj.Runtime, *, verbose: bool) -> None:
+    """Print the attempts per job and, if `verbose`, some dead letters and a run's history."""
     runs = await list_all_runs(runtime)
     rows: list[tuple[object, ...]] = []
     for job in (welcome.name, deliver.name):
@@ -184,7 +221,9 @@ async def print_report(runtime: aj.Runtime, result: Result) -> None:
         dead = sum(run.job == job and run.state is aj.RunState.DEAD_LETTERED for run in runs)
         retried = sum(count > 1 for count in attempts)
         rows.append((job, len(attempts), sum(attempts), sum(attempts) - len(attempts), retried, dead))
-    print_table("Attempts", ("job", "runs", "attempts", "retries", "runs retried", "dead letters"), rows)
+    print_table("", ("job", "runs", "attempts", "retries", "runs retried", "dead letters"), rows)
+    if not verbose:
+        return
     dead_letters = [run for run in runs if run.state is aj.RunState.DEAD_LETTERED]
     print_table(
         "Dead letters (first five)",
@@ -228,12 +267,16 @@ async def verify(
     arrived = len(servers.web.accepted)
     if succeeded != arrived:
         errors.append(f"{plural(succeeded, 'webhook')} succeeded, but {arrived} arrived.")
+    if result.counts[aj.RunState.DEAD_LETTERED] != len(servers.web.unsubscribed):
+        errors.append("The number of dead letters differs from the number of unsubscribed users.")
     if not (servers.mail.rejected and servers.web.rejected and webhooks[aj.RunState.DEAD_LETTERED]):
         errors.append("The servers rejected nothing, so the demo showed no retries.")
     return errors
 
 
 def executable_name() -> str:
-    """Return `actorjobs` if this executable is on `PATH`, otherwise its full path."""
-    path = str(Path(sys.executable).with_name("actorjobs"))
-    return "actorjobs" if shutil.which("actorjobs") == path else path
+    """Return `actorjobs` if this executable is on `PATH`, otherwise its path."""
+    path = Path(sysconfig.get_path("scripts"), "actorjobs")
+    if Path(shutil.which("actorjobs") or "").parent == path.parent:
+        return "actorjobs"
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)

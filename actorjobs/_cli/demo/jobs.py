@@ -6,7 +6,6 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import date
-from email.message import EmailMessage
 from http import HTTPStatus
 from typing import Literal
 
@@ -18,7 +17,7 @@ import actorjobs as aj
 
 Plan = Literal["free", "team"]
 
-QUEUES = {"mail": 20, "webhooks": 10}
+SENDER = "hello@example.org"
 
 
 class Signup(BaseModel):
@@ -45,15 +44,32 @@ class DemoContext:
     web: httpx.AsyncClient
 
 
+class Mailer(aj.Actor):
+    """An actor that keeps its SMTP connection open between runs."""
+
+    async def on_start(self) -> None:
+        self.smtp = aiosmtplib.SMTP(
+            hostname="127.0.0.1", port=self.app.smtp_port, local_hostname="localhost", start_tls=False
+        )
+        await self.smtp.connect()
+
+    async def is_alive(self) -> bool:
+        return self.smtp.is_connected
+
+    async def on_stop(self) -> None:
+        self.smtp.close()
+
+
+QUEUES = {"mail": aj.Queue(concurrency=20, actor=Mailer), "webhooks": aj.Queue(concurrency=10)}
+
+
 # A greylisting SMTP server rejects the first delivery, so retry until it accepts.
 @aj.job("signup:welcome", queue="mail", retry=aj.Retry(attempts=6, backoff=aj.Exponential(3, cap=4)), timeout=20)
 async def welcome(signup: Signup, ctx: aj.JobContext[DemoContext]) -> str:
-    message = EmailMessage()
-    message["From"] = "hello@example.org"
-    message["To"] = signup.email
-    message["Subject"] = "Welcome"
-    message.set_content(f"Welcome, {signup.name}.\n")
-    _, reply = await aiosmtplib.send(message, hostname="127.0.0.1", port=ctx.app.smtp_port, start_tls=False)
+    headers = f"From: {SENDER}\nTo: {signup.email}\nSubject: Welcome\nContent-Type: text/plain; charset=utf-8"
+    message = f"{headers}\n\nWelcome, {signup.name}.\n".encode()
+    smtp = ctx.actor(Mailer).smtp
+    _, reply = await smtp.sendmail(SENDER, [signup.email], message, mail_options=["SMTPUTF8", "BODY=8BITMIME"])
     if signup.plan == "team":
         await ctx.dispatch(deliver, Notice(email=signup.email, plan=signup.plan))
     return reply

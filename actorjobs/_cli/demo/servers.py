@@ -33,6 +33,8 @@ class MailServer:
     def __init__(self) -> None:
         self.delivered: Counter[str] = Counter()
         self.rejected: Counter[str] = Counter()
+        self.sessions: set[Session] = set()
+        """The connections that have delivered mail."""
         self.keep_greylisting = False
         """Whether to greylist beyond the usual period."""
         self._available_at = 0.0
@@ -50,6 +52,7 @@ class MailServer:
         return "250 OK"
 
     async def handle_DATA(self, server: SMTP, session: Session, envelope: Envelope) -> str:
+        self.sessions.add(session)
         self.delivered.update(envelope.rcpt_tos)
         return "250 Message accepted"
 
@@ -63,6 +66,7 @@ class WebServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _WebhookHandler)
         self.accepted: Counter[str] = Counter()
+        self.unsubscribed: set[str] = set()
         self.rejected = 0
         self._lock = threading.Lock()
         self._available_at = 0.0
@@ -74,6 +78,7 @@ class WebServer(ThreadingHTTPServer):
                 self.rejected += 1
                 return 503
             if crc32(email.encode()) % UNSUBSCRIBED_ONE_IN == 0:
+                self.unsubscribed.add(email)
                 return 410
             self.accepted[email] += 1
             return 204
