@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import sys
 from importlib.metadata import version
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.celery import canary
@@ -22,12 +24,31 @@ from actorjobs._cli.scaffold import command as make
 from actorjobs._cli.store_options import add_store_options
 from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker
 from actorjobs._cli.worker.supervisor import run_supervisor
+from actorjobs._engine.events import attempt_logger
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs
 
 MAX_PORT = 65535
 
+
+class _RootGroup(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if "--help" in args or len(args) < 2:  # A group without arguments also prints its help.
+            _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+
+def _hide_flag_types(command: Any, ctx: Any) -> None:
+    """Remove the `<bool>` that Typer 0.29 shows beside flags, which take no value."""
+    for parameter in command.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_types(subcommand, ctx)
+
+
 app = typer.Typer(
+    cls=_RootGroup,
     name="actorjobs",
     help="Background jobs for asyncio, with a full history of every run and attempt.",
     no_args_is_help=True,
@@ -88,13 +109,16 @@ def demo(
         str | None,
         typer.Option("--otlp", metavar="URL", help="Export traces to this receiver, over gRPC (HTTP on port 4318)."),
     ] = None,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Also show rejected input, logs, and attempts.")] = False,
 ) -> None:
     """Run a demo that sends emails and webhooks for 2,000 signups to flaky servers."""
     try:
         from actorjobs._cli.demo.command import run_demo
     except ModuleNotFoundError as error:
         raise InvalidOption(f"The demo requires {error.name}. Install actorjobs[demo].") from None
-    raise typer.Exit(run_demo(with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq, otlp_url=otlp_url))
+    raise typer.Exit(
+        run_demo(with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq, otlp_url=otlp_url, verbose=verbose)
+    )
 
 
 @app.command()
@@ -130,9 +154,18 @@ def worker(
     ] = False,
     log_level: Annotated[str, typer.Option(help="The log level: debug, info, warning or error.")] = "info",
     log_format: Annotated[str, typer.Option(help="The log format: text or json.")] = "text",
+    log_attempts: Annotated[
+        bool | None,
+        typer.Option(
+            help="Log a line per finished attempt. Default: on a terminal, with --reload, or at debug level.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Start a worker that performs runs until it receives SIGTERM or SIGINT."""
-    _configure_logs(log_level, log_format)
+    if log_attempts is None and (reload or sys.stderr.isatty()) and log_level.lower() == "info":
+        log_attempts = True
+    _configure_logs(log_level, log_format, log_attempts)
     if time_limit is not None and not burst:
         raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
     is_supervised = processes > 1 or max_memory is not None or freeze_timeout is not None
@@ -152,6 +185,8 @@ def worker(
             f"--log-level={log_level}",
             f"--log-format={log_format}",
         ]
+        if log_attempts is not None:
+            arguments.append("--log-attempts" if log_attempts else "--no-log-attempts")
         arguments += [f"--queues={text}" for text in queues or []]
         arguments += [f"{option}={base_port + index}" for option, base_port in ports.items() if base_port is not None]
         return [*arguments, "--burst"] if burst else arguments
@@ -201,13 +236,15 @@ def _run_reloading(command: list[str]) -> int:
     return run_reloading(command)
 
 
-def _configure_logs(level: str, log_format: str) -> None:
+def _configure_logs(level: str, log_format: str, log_attempts: bool | None) -> None:
     level_number = logging.getLevelNamesMapping().get(level.upper())
     if level_number is None:
         raise typer.BadParameter(f"Expected debug, info, warning or error, got {level!r}.", param_hint="--log-level")
     if log_format not in FORMATS:
         raise typer.BadParameter(f"Expected {' or '.join(FORMATS)}, got {log_format!r}.", param_hint="--log-format")
     configure_logs(level_number, log_format)
+    if log_attempts is not None:
+        attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 
 
 add_store_options(app)  # This must follow the last command.

@@ -30,6 +30,7 @@ from actorjobs._support.text import blank_unprintable
 from actorjobs.errors import Cancel
 
 logger = logging.getLogger("actorjobs.runtime")
+attempt_logger = logging.getLogger("actorjobs.attempts")
 
 MAX_MESSAGE_LENGTH = 300
 """The maximum length of an error message in the log. The store has the full message."""
@@ -87,6 +88,8 @@ class Events:
         self._calls = defaultdict[str, list[Callable[..., None]]](list)
         self._logged: set[str] = set()
         """The tracebacks that have already been logged."""
+        # A line per attempt is opt-in, so an INFO level that the logger merely inherits does not count.
+        self._logs_attempts = attempt_logger.isEnabledFor(logging.INFO if attempt_logger.level else logging.DEBUG)
 
     def start(self) -> None:
         """Bind to the running event loop, on which commits with `tx=` are reported."""
@@ -154,8 +157,10 @@ class Events:
         `state` is the run's new state, or `None` if another worker owns the run.
         """
         claim = settlement.claim
-        if settlement.error is not None and state is not None:
-            _log_failure(settlement, settlement.error, state, self._logged)
+        error = settlement.error
+        is_logged = error is not None and state is not None and _log_failure(settlement, error, state, self._logged)
+        if self._logs_attempts and not is_logged:
+            _log_attempt(settlement, state)
         if state in WAITING:
             # The store may have queued the run immediately, even though the decision included a delay.
             delay = 0.0 if state is RunState.QUEUED else settlement.decision.delay
@@ -189,25 +194,47 @@ def _drop_none(detail: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in detail.items() if value is not None}
 
 
-def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logged: set[str]) -> None:
-    """Log the error of an attempt.
+def _log_attempt(settlement: Settlement, state: RunState | None) -> None:
+    summary = _describe_outcome(settlement)
+    if state is not RunState.SUCCEEDED:
+        summary += " (another worker owns the run)" if state is None else f" (the run {describe_state(state)})"
+    attempt_logger.handle(_build_record(attempt_logger, logging.INFO, settlement, summary))
+
+
+def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logged: set[str]) -> bool:
+    """Log the error of an attempt, and return whether its level is enabled.
 
     The first occurrence of a traceback is logged in full, as a warning. Dead letters
     and rejected results are also warnings. Everything else is logged at info level.
     """
-    claim = settlement.claim
     frames = "\n".join(line for line in error.stack.splitlines() if line.startswith(" "))
     # A handler raises `Cancel` on purpose, so its traceback is not worth logging.
     is_new = frames not in logged and error.name != Cancel.__name__
     is_serious = is_new or state in (RunState.DEAD_LETTERED, RunState.SUCCEEDED)
     level = logging.WARNING if is_serious else logging.INFO
     if not logger.isEnabledFor(level):
-        return
+        return False
     description = f"{error.name}: {blank_unprintable(error.message[:MAX_MESSAGE_LENGTH])}"
     if state is RunState.SUCCEEDED:
-        summary = f"succeeded, but its result could not be stored: {description}"
+        summary = f"{_describe_outcome(settlement)}, but its result could not be stored: {description}"
     else:
-        summary = f"{settlement.outcome} (the run {describe_state(state)}): {description}"
+        summary = f"{_describe_outcome(settlement)} (the run {describe_state(state)}): {description}"
+    record = _build_record(logger, level, settlement, summary)
+    if is_new:
+        if len(logged) >= MAX_LOGGED_TRACEBACKS:
+            logged.clear()
+        logged.add(frames)
+        record.exc_text = error.stack.rstrip()
+    logger.handle(record)
+    return True
+
+
+def _describe_outcome(settlement: Settlement) -> str:
+    return settlement.outcome + ("" if settlement.seconds is None else f" after {settlement.seconds:.3f} s")
+
+
+def _build_record(target: logging.Logger, level: int, settlement: Settlement, summary: str) -> logging.LogRecord:
+    claim = settlement.claim
     text = f"Run {claim.run_id} ({claim.job}): attempt {claim.attempt} {summary}"
     fields = {
         "run_id": claim.run_id,
@@ -216,11 +243,7 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logg
         "tenant": claim.tenant,
         "trace_id": settlement.trace_id or parse_trace_id(claim.traceparent),
         "span_id": settlement.span_id,
+        "outcome": settlement.outcome.value,
+        "duration": settlement.seconds,
     }
-    record = logger.makeRecord(logger.name, level, __file__, 0, text, (), None, extra=fields)
-    if is_new:
-        if len(logged) >= MAX_LOGGED_TRACEBACKS:
-            logged.clear()
-        logged.add(frames)
-        record.exc_text = error.stack.rstrip()
-    logger.handle(record)
+    return target.makeRecord(target.name, level, __file__, 0, text, (), None, extra=fields)

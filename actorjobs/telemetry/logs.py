@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
@@ -130,10 +131,27 @@ def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None)
     """Log to `stream` or stderr, at `level` for actorjobs and WARNING for the rest."""
     target: TextIO = sys.stderr if stream is None else stream
     handler = logging.StreamHandler(target)
+    handler.addFilter(lambda record: not _is_printed_by_another(handler, record))
     handler.addFilter(AttemptFilter())
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=target.isatty()))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
     logging.getLogger("actorjobs").setLevel(level)
+
+
+def find_console_handlers(name: str) -> Iterator[logging.Handler]:
+    """Yield the handlers that write a logger's records to standard output or error."""
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        yield from (
+            handler for handler in logger.handlers if getattr(handler, "stream", False) in (sys.stdout, sys.stderr)
+        )
+        logger = logger.parent if logger.propagate else None
+
+
+def _is_printed_by_another(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    """Return `True` if one of the application's own handlers prints the record."""
+    others = (other for other in find_console_handlers(record.name) if other is not handler)
+    return any(record.levelno >= other.level and other.filter(record) for other in others)
 
 
 def _dump_json(value: object) -> str:

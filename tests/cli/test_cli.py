@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -48,8 +47,8 @@ def test_dispatch_execute_inspect_and_change_runs(shell: Shell, cli: Cli) -> Non
     bad = cli.json("dispatch", "mail:welcome", '{"email": "bad"}')
     worker = shell("worker", "--burst")
     assert worker.returncode == 0, worker.stderr
-    # The second attempt may already be due.
-    assert re.search(r"Processed (2 runs \(1|3 runs \(2) failed\)", worker.stderr)
+    assert "Processed 2 runs (1 failed)" in worker.stderr
+    assert first["id"] not in worker.stderr
     shown = cli.json("runs", "show", first["id"])
     assert (shown["run"]["state"], shown["run"]["result"]) == ("succeeded", "ada")
     assert [entry["event"] for entry in shown["history"]] == ["accepted", "started", "succeeded"]

@@ -66,3 +66,10 @@ def test_long_error_does_not_squeeze_other_columns(width: int, monkeypatch: pyte
     print_table("", ["run", "job", "state", "failures", "time", "last error"], [[*row, "ValueError: timeout " * 20]])
     [line] = (line for line in screen.export_text().splitlines() if "timeout" in line)
     assert line.split()[:5] == row
+
+
+@pytest.mark.parametrize("command", [["demo"], ["runs", "list"]])
+def test_help_shows_no_type_for_flags(cli: Cli, command: list[str]) -> None:
+    output = cli(*command, "--help")[1]
+    assert "--help" in output
+    assert "bool" not in output

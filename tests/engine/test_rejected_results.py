@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
@@ -22,7 +23,7 @@ async def test_logs_that_run_succeeded_without_result(tmp_path: Path, caplog: py
         run = await order.dispatch(1)
         with pytest.raises(aj.ResultInvalid):
             await run.result(timeout=60)
-    assert "attempt 1 succeeded, but its result could not be stored: ResultInvalid" in caplog.text
+    assert re.search(r"attempt 1 succeeded after \S+ s, but its result could not be stored: ResultInvalid", caplog.text)
 
 
 calls: list[str] = []

@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -18,9 +19,13 @@ from typing import Any, NoReturn, TypeVar
 
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
+from actorjobs._engine.events import Subscriber
 from actorjobs._isolation.bootstrap import may_fork
 from actorjobs._isolation.forking import flush_files
 from actorjobs._isolation.parent.fork_server import prefork
+from actorjobs._model.claims import Settlement
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import RunState
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
 from actorjobs._store import redact_store_url
@@ -30,6 +35,7 @@ from actorjobs._tasks import wait_for_event
 from actorjobs._worker.lease import Lease
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
+from actorjobs.telemetry._tracing.tracer import FAILURES
 from actorjobs.telemetry.setup import Telemetry, configure, is_disabled
 
 logger = logging.getLogger("actorjobs.worker")
@@ -178,6 +184,25 @@ def run_on_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
     return run(coroutine)
 
 
+class _RunTotals(Subscriber):
+    """The runs that this process has attempted, each counted by its latest attempt."""
+
+    def __init__(self) -> None:
+        self._finished = Counter[bool]()
+        self._unfinished: dict[str, bool] = {}
+
+    def settled(self, settlement: Settlement, state: RunState | None) -> None:
+        if settlement.actor is None:  # The run was only rescued or released.
+            return
+        self._unfinished[settlement.claim.run_id] = settlement.outcome in FAILURES
+        if state in TERMINAL:
+            self._finished[self._unfinished.pop(settlement.claim.run_id)] += 1
+
+    def log(self) -> None:
+        has_failed = self._finished + Counter(self._unfinished.values())
+        logger.info("Processed %s (%d failed)", plural(has_failed.total(), "run"), has_failed[True])
+
+
 class _WorkerProcess:
     def __init__(
         self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry, notifier: SystemdNotifier
@@ -198,6 +223,9 @@ class _WorkerProcess:
             asyncio.get_running_loop().call_later(self._options.time_limit, self._on_time_limit)
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
             await self._runtime.open(only=self._options.queues, worker_process=True)
+            totals = _RunTotals()
+            if self._options.burst:
+                get_session(self._runtime).services.events.subscribe(totals)
             worker = get_session(self._runtime).worker
             self._lease = None if worker is None else worker.lease
             self._is_started = True
@@ -207,10 +235,11 @@ class _WorkerProcess:
             self._notifier.ready(status_line)
             await self._wait_until_done()
             if self._options.burst:
-                self._log_totals()
                 await self._log_backlog()
             async with self._telemetry:
                 status = await self._drain()
+            if self._options.burst:
+                totals.log()
             await _exit_if_stuck(status)
             return status
 
@@ -278,12 +307,6 @@ class _WorkerProcess:
     def _is_done(self) -> bool:
         idle = self._runtime._session.idle  # pyright: ignore[reportPrivateUsage]
         return idle is None or (idle.is_idle and not idle.recheck())
-
-    def _log_totals(self) -> None:
-        pools = self._runtime.statistics().values()
-        processed = sum(pool.performed for pool in pools)
-        failed = sum(pool.failed for pool in pools)
-        logger.info("Processed %s (%d failed)", plural(processed, "run"), failed)
 
     async def _log_backlog(self) -> None:
         backlog = await get_store(self._runtime).queues.backlog()

@@ -5,7 +5,10 @@
 
 import django
 
+from actorjobs.integrations.django._logs import reconcile_logs
+
 django.setup()
+reconcile_logs()
 
 from actorjobs.integrations.django.runtime import get_runtime  # noqa: E402
 

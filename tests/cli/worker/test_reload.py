@@ -244,3 +244,10 @@ def test_reports_missing_watchfiles(cli: Cli, monkeypatch: pytest.MonkeyPatch) -
     status, _, errors = cli("worker", "--reload")
     assert status == 2
     assert "--reload requires watchfiles. Install actorjobs[reload]" in errors
+
+
+@pytest.mark.slow
+def test_attempts_are_logged(reloading: Callable[[], ReloadingWorker], cli: Cli) -> None:
+    worker = reloading()
+    run = cli.json("dispatch", "mail:welcome", '{"email": "ada"}')
+    worker.wait_for(f"Run {run['id']} (mail:welcome): attempt 1 succeeded")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 import pytest
+from django.conf import settings
 from django.db import OperationalError, connection, transaction
 from django.test import TransactionTestCase, override_settings
 
@@ -70,3 +71,7 @@ class Options(TransactionTestCase):
             with override_settings(ACTORJOBS={name: value}), pytest.raises(aj.InvalidOption, match=name) as raised:
                 load_options()
             assert key not in str(raised.value)
+
+    def test_unloadable_task_backend_is_skipped(self) -> None:
+        with override_settings(TASKS={"other": {"BACKEND": "does.not.Exist"}, **settings.TASKS}):
+            assert "queue_1" in load_options()["queues"]

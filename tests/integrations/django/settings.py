@@ -1,5 +1,6 @@
 """Settings for a project on DATABASE_URL. `shop` has jobs and `errands` has Django tasks."""
 
+import json
 import os
 from urllib.parse import unquote, urlsplit
 
@@ -48,7 +49,8 @@ if os.environ.get("WITH_HOOKS"):
 INSTALLED_APPS += ["tests.integrations.django.errands", *os.environ.get("MORE_APPS", "").split()]
 TASKS = {
     "default": {"BACKEND": "actorjobs.integrations.django.backend.TaskBackend", "QUEUES": ["default", "queue_1"]},
-    "unloadable": {"BACKEND": "does.not.Exist"},
 }
+DEBUG = "LOGGING" in os.environ
+LOGGING = json.loads(os.environ.get("LOGGING", "{}"))
 USE_TZ = True
 SECRET_KEY = "for tests"

@@ -55,7 +55,7 @@ def manage(url: str, *arguments: str, path: Path = ROOT, **environment: str) -> 
         command, env=os.environ | settings | environment, capture_output=True, text=True, timeout=500, check=False
     )
     assert process.returncode == 0, process.stdout + process.stderr
-    return process.stdout
+    return process.stderr + process.stdout
 
 
 def run_cases(url: str, *modules: str, **environment: str) -> None:
@@ -177,3 +177,26 @@ print("listed", out.getvalue())
 """
     listed = json.loads(manage(url, "shell", "-c", script).partition("listed")[2])
     assert [(run["job"], run["state"]) for run in listed["runs"]] == [("shop:double", "succeeded")]
+
+
+CONSOLE = {"version": 1, "handlers": {"console": {"class": "logging.StreamHandler"}}}
+TO_CONSOLE = {"handlers": ["console"], "level": "INFO"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "config",
+    [
+        {},
+        CONSOLE | {"disable_existing_loggers": False, "root": TO_CONSOLE},
+        CONSOLE | {"loggers": dict.fromkeys(["django", "django_tasks"], TO_CONSOLE)},
+    ],
+    ids=["default", "root", "loggers"],
+)
+def test_worker_logs_nothing_twice(tmp_path: Path, config: dict[str, object]) -> None:
+    url = f"sqlite:///{tmp_path}/django.db"
+    manage(url, "migrate")
+    manage(url, "shell", "-c", f"from {HERE}.errands.tasks import *; give_up.enqueue(); add.enqueue(1, 2)")
+    output = manage(url, "actorjobs", "worker", "--burst", "--log-attempts", LOGGING=json.dumps(config))
+    for text in ("Traceback", "state=FAILED", "attempt 1 failed", "attempt 1 succeeded"):
+        assert output.count(text) == 1, output

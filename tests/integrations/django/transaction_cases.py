@@ -8,11 +8,11 @@ from typing import Any
 from unittest import mock, skipUnless
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import InternalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 import actorjobs as aj
-from actorjobs._store.backends.external import resolve_sync
 from actorjobs._store.workflows import admission
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.job_cases import get_state
@@ -64,7 +64,7 @@ class Statements(TransactionTestCase):
         workers = {f"worker-{number}" for number in range(4)}
         double.dispatch_sync(1)
         for name in workers:
-            resolve_sync(store.workers.register(worker(name)))
+            async_to_sync(store.workers.register)(worker(name))
         query("UPDATE actorjobs_workers SET queues = ' default emails ', loop_lag = 0")
         double.dispatch_sync(1)
         query("SELECT 1")
