@@ -104,6 +104,7 @@ nav:
           - docs/integrations/embedding.md
           - docs/integrations/django.md
           - docs/integrations/flask.md
+          - docs/integrations/serverless.md
           - docs/integrations/orms.md
           - docs/integrations/alembic.md
           - docs/integrations/pydantic-ai.md
@@ -139,9 +140,12 @@ nav:
           - docs/security/gdpr.md
           - docs/security/audit-log.md
       - Migration:
+          - docs/migrate/arq.md
           - docs/migrate/celery.md
           - docs/migrate/dramatiq.md
+          - docs/migrate/huey.md
           - docs/migrate/rq.md
+          - docs/migrate/taskiq.md
           - docs/migrate/temporal.md
   - Reference:
       - Python API:

@@ -29,7 +29,11 @@ NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
 NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
 """Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
 NEEDS_S3 = "docs/recipes/claim-check.md"
-NEEDS_POSTGRES_SERVER = ("docs/integrations/orms.md", "docs/security/row-level-security.md")
+NEEDS_POSTGRES_SERVER = (
+    "docs/integrations/orms.md",
+    "docs/integrations/serverless.md",
+    "docs/security/row-level-security.md",
+)
 """Pages that get a server of their own, whose superuser's URL is in `DATABASE_URL`."""
 
 
