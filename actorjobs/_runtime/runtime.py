@@ -305,10 +305,14 @@ class Runtime(DispatchMixin, Dispatcher):
         def __exit__(self, *_: object) -> None: ...
 
     async def open(self, *, only: Mapping[str, int | None] | None = None, worker_process: bool = False) -> None:
-        """Connect to the store and start the actor pools.
+        """Connect to the store and start performing runs in this process.
 
         `async with runtime:` calls this method. If you call it directly, also call
         `close()`.
+
+        In a process that should only dispatch, such as a web server, use `client()`
+        instead. To keep a client open between startup and shutdown hooks, enter it in
+        a `contextlib.AsyncExitStack`.
 
         Args:
             only: The queues to consume, each mapped to a concurrency override or
