@@ -247,7 +247,6 @@ def test_reports_missing_watchfiles(cli: Cli, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.slow
-def test_attempts_are_logged(reloading: Callable[[], ReloadingWorker], cli: Cli) -> None:
-    worker = reloading()
+def test_attempts_are_logged(reloading: ReloadingWorker, cli: Cli) -> None:
     run = cli.json("dispatch", "mail:welcome", '{"email": "ada"}')
-    worker.wait_for(f"Run {run['id']} (mail:welcome): attempt 1 succeeded")
+    reloading.wait_for(f"Run {run['id']} (mail:welcome): attempt 1 succeeded")
