@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import tomllib
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,6 +19,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from actorjobs._support.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
 from actorjobs._support.text import closest_match, did_you_mean
+from actorjobs._support.url_source import RenewableUrl, UrlSource
 from actorjobs.errors import InvalidOption
 
 __all__ = ["Settings"]
@@ -80,7 +81,8 @@ class Settings(BaseSettings):
 
     Use `Runtime.settings` to get an instance. It also reads `store_url`, `broker_url`,
     and `encryption_keys` from the file named by `ACTORJOBS_<NAME>_FILE`, if that
-    variable is set.
+    variable is set. If a URL comes from a function, the setting holds the function's
+    result from when the runtime last opened.
     """
 
     model_config = SettingsConfigDict(
@@ -187,7 +189,7 @@ def _warn_about_misspellings(variables: tuple[str, ...]) -> None:
             logger.warning("%s is not a setting. Did you mean %s%s?", variable, PREFIX, suggestion.upper())
 
 
-def _read_secret(variable: str) -> str:
+def _read_secret(variable: str, path: str) -> str:
     """Read a one-line secret from the file that an environment variable points to.
 
     Errors omit both the path and the contents, because the variable may have been set
@@ -200,10 +202,10 @@ def _read_secret(variable: str) -> str:
         InvalidOption: The file is unreadable, is too long, or does not have exactly one
             line.
     """
-    if not os.environ[variable]:
+    if not path:
         raise InvalidOption(f"Expected {variable} to be a file path, got an empty string. Set a path, or unset it.")
     try:
-        with Path(os.environ[variable]).open(encoding="utf-8-sig") as file:
+        with Path(path).open(encoding="utf-8-sig") as file:
             text = file.read(_MAX_FILE_LENGTH)
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "Not valid UTF-8"
@@ -213,6 +215,25 @@ def _read_secret(variable: str) -> str:
             f"Expected {variable} to point to a file with one line of under {_MAX_FILE_LENGTH:,} characters."
         )
     return text.strip()
+
+
+@lru_cache
+def _get_file_source(setting: str, variable: str, path: str) -> UrlSource:
+    return UrlSource(setting.removesuffix("_url"), partial(_read_secret, variable, path), variable)
+
+
+def _read_file_setting(setting: str, variable: str) -> str:
+    """Read a setting from its file. A URL's file is read again for each connection."""
+    path = os.environ[variable] and str(Path(os.environ[variable]).absolute())
+    if not setting.endswith("_url"):
+        return _read_secret(variable, path)
+    source = _get_file_source(setting, variable, path)
+    try:
+        return source.set_loaded(_read_secret(variable, path))
+    except InvalidOption:
+        if source.loaded is None:
+            raise
+        return source.loaded  # The file is being rewritten. Only new connections need to fail.
 
 
 def load_settings(**overrides: Any) -> Settings:
@@ -230,6 +251,8 @@ def load_settings(**overrides: Any) -> Settings:
     Raises:
         InvalidOption: A value is invalid, `pyproject.toml` is malformed or has an
             unknown setting, or a secret file cannot be read.
+        StoreUnavailable: The first call of the store's URL function failed.
+        BrokerUnavailable: The first call of the broker's URL function failed.
 
     Example:
         ```python
@@ -239,14 +262,17 @@ def load_settings(**overrides: Any) -> Settings:
     """
     _warn_about_misspellings(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
     values = {name: value for name, value in overrides.items() if value is not None}
+    values |= {name: value.load_once() for name, value in values.items() if isinstance(value, UrlSource)}
     for setting in FROM_FILES:
         # An empty variable is an error too. Ignoring it would use the wrong store or write plaintext.
         if setting not in values and (variable := f"{PREFIX}{setting.upper()}_FILE") in os.environ:
-            values[setting] = _read_secret(variable)
+            values[setting] = _read_file_setting(setting, variable)
     try:
-        return Settings(**values)
+        settings = Settings(**values)
     except ValidationError as error:
         first_error = error.errors(include_input=False, include_url=False)[0]
         name = str(first_error["loc"][0]) if first_error["loc"] else "settings"
         source = name if name in values else f"ACTORJOBS_{name.upper()}"
         raise InvalidOption(f"Invalid value for {source}: {first_error['msg']}.") from None
+    # Validation converts these URLs to plain strings.
+    return settings.model_copy(update={name: url for name, url in values.items() if isinstance(url, RenewableUrl)})

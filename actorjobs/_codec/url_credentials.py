@@ -9,7 +9,7 @@ REDACTED: Final = "••••••"
 CREDENTIAL_NAMES: Final = r"passw|pwd|secret|token|api_?key"
 """A pattern for the words that mark the value in `name=value` as a credential."""
 
-_PASSWORD: Final = re.compile(r"(://[^\s/@:]{0,256}:)[^\s/@]{1,256}@")
+_PASSWORD: Final = re.compile(r"(://[^\s/@:]{0,256}:)[^\s/@]++@")
 _QUERY_PARAMETER: Final = re.compile(
     rf"""
     (

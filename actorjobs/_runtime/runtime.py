@@ -78,6 +78,7 @@ from actorjobs._store.store import StoreHandle
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
+from actorjobs._support.url_source import BrokerUrlUnavailable, load_urls, parse_url_argument
 from actorjobs._tasks import how_to_open, run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable, describe
@@ -133,8 +134,8 @@ class Runtime(DispatchMixin, Dispatcher):
     def __init__(
         self,
         *,
-        broker: str | None = None,
-        store: str | None = None,
+        broker: str | Callable[[], str] | None = None,
+        store: str | Callable[[], str] | None = None,
         namespace: str | None = None,
         jobs: Sequence[Any] = (),
         queues: Mapping[str, int | Queue] | None = None,
@@ -164,8 +165,12 @@ class Runtime(DispatchMixin, Dispatcher):
         validated when the runtime opens.
 
         Args:
-            broker: The RabbitMQ URL, or `"embedded"` to run without a broker.
-            store: The URL of a SQLite, PostgreSQL, or MySQL database.
+            broker: The RabbitMQ URL, or `"embedded"` to run without a broker. Like
+                `store`, it can be a function.
+            store: The URL of a SQLite, PostgreSQL, or MySQL database, or a function
+                that returns the URL with the current credentials. The function is
+                called in a separate thread, when the runtime opens and for each new
+                connection to a server. It must be thread-safe, and cannot be async.
             namespace: The name that isolates this application from others in the same
                 database.
             jobs: The jobs to register, as a list of jobs, modules, or names of modules
@@ -211,8 +216,8 @@ class Runtime(DispatchMixin, Dispatcher):
             DuplicateJob: Two jobs have the same name or alias.
         """
         self._setting_overrides = {
-            "broker_url": broker,
-            "store_url": store,
+            "broker_url": parse_url_argument("broker", broker),
+            "store_url": parse_url_argument("store", store),
             "namespace": namespace,
             "grace": grace,
             "lease": lease,
@@ -453,7 +458,7 @@ class Runtime(DispatchMixin, Dispatcher):
             await open_runtime()
         except StorePermissionDenied:
             raise
-        except StoreUnavailable as error:
+        except (StoreUnavailable, BrokerUrlUnavailable) as error:
             self._record_open_error(error)
             retry_task = start_task(self._retry_open(open_runtime), name="actorjobs opening")
         try:
@@ -489,6 +494,7 @@ class Runtime(DispatchMixin, Dispatcher):
                 return
 
     async def _connect(self) -> RuntimeSession:
+        await load_urls(self._get_overrides())
         if self._opened is not None or self._closing is not None:
             raise InvalidOption("This runtime is already open. Close it first, or create a second Runtime.")
         forbid_runtime_in_child(pools=False)
@@ -702,10 +708,18 @@ class Runtime(DispatchMixin, Dispatcher):
     def settings(self) -> Settings:
         """The effective settings, reloaded on each access.
 
+        A `store` or `broker` function is called only if it has not returned a URL yet.
+
         Raises:
             InvalidOption: A setting is invalid. The message names its source.
+            StoreUnavailable: The `store` function failed.
+            BrokerUnavailable: The `broker` function failed.
         """
-        return load_settings(**self._setting_overrides)
+        return load_settings(**self._get_overrides())
+
+    def _get_overrides(self) -> Mapping[str, object]:
+        """Return the settings that take precedence over the environment."""
+        return self._setting_overrides
 
     @property
     def is_open(self) -> bool:

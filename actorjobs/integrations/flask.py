@@ -36,7 +36,7 @@ from actorjobs._runtime.inline import LocalBackend
 from actorjobs._runtime.runtime import get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.framework_hooks import around_calls, around_threads
-from actorjobs.errors import InvalidOption, describe
+from actorjobs.errors import BrokerUnavailable, InvalidOption, StoreUnavailable, describe
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["ActorJobs"]
@@ -150,7 +150,10 @@ class ActorJobs:
 
     @cached_property
     def _is_embedded(self) -> bool:
-        return database_path(parse_url(self.runtime.settings.store_url)) is not None
+        try:
+            return database_path(parse_url(self.runtime.settings.store_url)) is not None
+        except (StoreUnavailable, BrokerUnavailable):  # A failing URL function must not break views that use no jobs.
+            return False
 
     def _call_view(self, call: Callable[..., Any], *args: Any) -> Any:
         # Opening a SQLite store can need the write lock, which the view's own transaction may hold by then.

@@ -153,6 +153,18 @@ def connections_to(port: int | None) -> Iterator[socket.socket]:
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="TCP_USER_TIMEOUT is only available on Linux.")
+async def test_libpq_keepalive_options_reach_the_socket(postgres_url: str) -> None:
+    options = "keepalives=0&keepalives_idle=31&keepalives_interval=11&keepalives_count=0&tcp_user_timeout=9000"
+    names = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT, socket.TCP_USER_TIMEOUT)
+    async with opening(f"{postgres_url}?{options}&gssencmode=disable") as open_store:
+        await open_store("default", SystemClock())
+        assert [0, 31, 11, 3, 9000] in [
+            [sock.getsockopt(*KEEPALIVE), *(sock.getsockopt(socket.IPPROTO_TCP, name) for name in names)]
+            for sock in connections_to(make_url(postgres_url).port)
+        ]
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="TCP_USER_TIMEOUT is only available on Linux.")
 async def test_every_connection_has_tcp_timeout_and_keepalive(any_url: str) -> None:
     port = make_url(any_url).port
     leaked = {sock.getsockname() for sock in connections_to(port)}  # Left open by drivers in earlier tests.

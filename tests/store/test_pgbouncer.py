@@ -72,6 +72,14 @@ async def test_session_mode_needs_no_configuration(
         assert await perform_runs(render_url(url)) == {}
 
 
+async def test_ignored_role_is_an_error(pgbouncer_command: list[str], postgres_url: str, tmp_path: Path) -> None:
+    with (
+        pgbouncer(pgbouncer_command, make_url(postgres_url), tmp_path, ignore_startup_parameters="options") as url,
+        pytest.raises(aj.StoreUnavailable, match="assume_role was ignored"),
+    ):
+        await perform_runs(render_url(url, options="-c role=pg_read_all_data"))
+
+
 async def test_transaction_mode_suggests_listen_option(
     pgbouncer_command: list[str], postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

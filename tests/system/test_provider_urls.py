@@ -169,6 +169,38 @@ async def test_postgres_accepts_a_client_certificate(
         assert SECRET not in str(raised.value)
 
 
+async def test_rewritten_client_certificate_is_loaded(
+    postgres_tls: str, authority: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_serial_number() -> Any:
+        await database.close()
+        sql = "SELECT client_serial FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
+        return await database.read(lambda connection: connection.scalar(text(sql)))
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    pair = authority.issue("rotating")
+    url = f"{postgres_tls}?sslrootcert=system&sslcert={pair.certificate}&sslkey={pair.key}"
+    database = await open_database(url, SystemClock())
+    first = await read_serial_number()
+    pair.key.write_text("")
+    with pytest.raises(StoreUnavailable, match="Cannot load the TLS files"):
+        await read_serial_number()
+    authority.issue("rotating")
+    assert await read_serial_number() not in (None, first)
+    await database.close()
+
+
+@pytest.mark.long
+async def test_mariadb_loads_rewritten_tls_files(
+    mariadb_tls: str, authority: Authority, stranger: Authority, tmp_path: Path
+) -> None:
+    ca = shutil.copy(stranger.file, tmp_path)
+    database = await open_database(f"{mariadb_tls}?ssl_ca={ca}", SystemClock())
+    shutil.copy(authority.file, ca)
+    assert await database.read(lambda connection: connection.scalar(text(MARIADB_TLS)))
+    await database.close()
+
+
 @pytest.mark.long
 async def test_mariadb_tls_options(
     mariadb_tls: str, authority: Authority, stranger: Authority, monkeypatch: pytest.MonkeyPatch
@@ -209,7 +241,9 @@ async def test_mariadb_tls_options(
         ("postgresql", f"sslkey={SECRET}", "sslkey in the database URL must be the path"),
         ("postgresql", "sslnegotiation=direct", "requires sslmode=require"),
         ("postgresql", "connect_timeout=soon", "whole seconds"),
-        ("postgresql", "gssencmode=require", "Unknown option 'gssencmode'"),
+        ("postgresql", "gssencmode=require", "one of: disable, prefer"),
+        ("postgresql", "require_auth=gss", "Unknown option 'require_auth'"),
+        ("postgresql", "keepalives_count=128", "from 0 to 127"),
         ("mysql", "ssl-mode=PREFERRED", "one of: DISABLED, REQUIRED"),
         ("mysql", "ssl-mode=VERIFY_CA", "requires ssl_ca=PATH"),
         ("mysql", "ssl=off&sslaccept=strict", "Keep only one"),

@@ -163,13 +163,14 @@ class Connection:
 
     @classmethod
     async def connect_any(cls, url: BrokerUrl, hosts: Sequence[tuple[str, int]], *, name: str) -> Connection:
-        """Connect to the first available host.
+        """Connect to the first available host, with the current credentials.
 
         Raises:
             BrokerConnectionRejected: Every host rejected the connection.
             BrokerUnavailable: No host is available. The message lists each host's
                 error.
         """
+        url = await url.renew(TIMEOUT_SECONDS)
         errors: list[BrokerUnavailable] = []
         for host, port in hosts:
             try:
@@ -452,6 +453,7 @@ class Session:
         if self.last_error is not None and self.connections > 1:
             logger.info("Broker %s connection restored", self.role)
         self.last_error = None
+        self._permanent_error = None
         self._attempted.set()
 
     def _record_error(self, message: str) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from actorjobs._support.url_source import UrlSource, get_source
 from actorjobs.errors import InvalidOption
 
 SCHEMES = {"amqp": 5672, "amqps": 5671}
@@ -43,6 +44,17 @@ class BrokerUrl:
     password: str = field(repr=False)
     vhost: str
     options: Mapping[str, str]
+    source: UrlSource | None = field(repr=False, compare=False)
+
+    async def renew(self, timeout: float) -> BrokerUrl:
+        """Return this URL with the current credentials.
+
+        Raises:
+            BrokerUnavailable: The source failed, or more than the credentials changed.
+        """
+        if self.source is None:
+            return self
+        return await self.source.renew(self, parse=parse_broker_url, target=_get_target, timeout=timeout)
 
     def url(self, host: str, port: int) -> str:
         """Return the driver's URL for one host, including the password."""
@@ -99,7 +111,13 @@ def parse_broker_url(text: str) -> BrokerUrl:
         password=unquote(password) if has_password else "guest",
         vhost=unquote(path[1:]) or "/",
         options=options,
+        source=get_source(text),
     )
+
+
+def _get_target(url: BrokerUrl) -> dict[str, object]:
+    options = {name: None if name in FILES else value for name, value in url.options.items()}
+    return {"scheme": url.scheme, "hosts": set(url.hosts), "virtual host": url.vhost, "options": options}
 
 
 def _parse_host(text: str, default_port: int) -> tuple[str, int]:

@@ -28,7 +28,6 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
-from actorjobs._store import redact_store_url
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
@@ -282,7 +281,7 @@ class _WorkerProcess:
 
     @property
     def _store_url(self) -> str:
-        return redact_store_url(self._runtime.settings.store_url)
+        return self._runtime.store.url
 
     @property
     def _grace(self) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -30,6 +30,7 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.arguments import check_list
 from actorjobs._runtime.broker import get_destination, new_job_publisher
 from actorjobs._store.sql.new_rows import envelope_to_row
+from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption, NoRuntime, StoreRequired
@@ -72,7 +73,7 @@ class Producer(DispatchMixin, Dispatcher):
 
     def __init__(
         self,
-        broker: str | None = None,
+        broker: str | Callable[[], str] | None = None,
         *,
         namespace: str | None = None,
         dispatch_middleware: Sequence[DispatchMiddleware] = (),
@@ -81,7 +82,8 @@ class Producer(DispatchMixin, Dispatcher):
         """Create a producer without connecting, which is safe at import time.
 
         Args:
-            broker: The RabbitMQ URL. Defaults to `ACTORJOBS_BROKER_URL`.
+            broker: The RabbitMQ URL, or a function that returns it with the current
+                credentials, as for `Runtime`. Defaults to `ACTORJOBS_BROKER_URL`.
             namespace: The workers' namespace. Defaults to `ACTORJOBS_NAMESPACE`, or
                 else `"default"`.
             dispatch_middleware: The middleware that wraps every dispatch in this
@@ -90,10 +92,11 @@ class Producer(DispatchMixin, Dispatcher):
                 provider.
 
         Raises:
-            InvalidOption: `dispatch_middleware` is not a list.
+            InvalidOption: `broker` is not a string or a regular function, or
+                `dispatch_middleware` is not a list.
         """
         check_list("dispatch_middleware", dispatch_middleware)
-        self._setting_overrides = {"broker_url": broker, "namespace": namespace}
+        self._setting_overrides = {"broker_url": parse_url_argument("broker", broker), "namespace": namespace}
         self._middleware = tuple(dispatch_middleware)
         self._tracer_provider = tracer_provider
         self._opened: _Session | None = None
@@ -116,8 +119,10 @@ class Producer(DispatchMixin, Dispatcher):
         Raises:
             InvalidOption: The producer is already open, or a setting is invalid.
             BrokerUnavailable: RabbitMQ rejected the connection, for example because of
-                a wrong password. A broker that is merely down is not an error.
+                a wrong password, or the `broker` function failed. A broker that is
+                merely down is not an error.
         """
+        await load_urls(self._setting_overrides)
         if self._opened is not None:
             raise InvalidOption("This producer is already open. Close it first, or create a second Producer.")
         settings = load_settings(**self._setting_overrides)

@@ -11,10 +11,12 @@ from sqlalchemy.exc import ArgumentError
 from actorjobs._store.backends import mysql, postgres, sqlite
 from actorjobs._store.schema.columns import ADAPTERS
 from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.migrate import migration_script
 from actorjobs._support.clock import Clock
+from actorjobs._support.url_source import get_source
 from actorjobs.errors import InvalidOption
 
 BACKENDS = (
@@ -76,8 +78,10 @@ async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Data
     """
     parsed = parse_url(url)
     backend = get_backend(parsed)
+    source = get_source(url)
+    credentials = None if source is None else CredentialSource(source, parse_url)
     try:
-        return backend.open_database(parsed, clock, inline=inline)
+        return backend.open_database(parsed, clock, inline=inline, credentials=credentials)
     except ModuleNotFoundError as error:
         if not backend.extra:
             raise

@@ -11,6 +11,7 @@ from sqlalchemy.engine import URL, Connection, make_url
 
 from actorjobs._model.transaction import Driver
 from actorjobs._store.schema.columns import SchemaAdapter
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database, redact_url
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.dialect import Dialect
@@ -19,10 +20,11 @@ from actorjobs._support.clock import Clock
 
 
 class OpenDatabase(Protocol):
-    def __call__(self, url: URL, clock: Clock, /, *, inline: bool) -> Database:
+    def __call__(self, url: URL, clock: Clock, /, *, inline: bool, credentials: CredentialSource | None) -> Database:
         """Create the `Database`.
 
-        With `inline`, its transactions may block the calling thread.
+        With `inline`, its transactions may block the calling thread. `credentials` is
+        `None` if the URL never changes.
         """
         ...
 
@@ -61,6 +63,8 @@ class Backend:
     errors: ErrorCodes
 
     parse_url: Callable[[str], URL] = make_url
+    url_options: tuple[str, ...] = ()
+    """The names of the options that a server's URL accepts."""
     database_path: Callable[[URL], str | None] = lambda _url: None
     """A function that returns the path of the database file, if there is one."""
     is_in_memory: Callable[[URL], bool] = lambda _url: False

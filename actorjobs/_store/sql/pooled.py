@@ -7,19 +7,20 @@ import random
 import re
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.engine import URL
+from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from actorjobs._model.transaction import STORE_CONNECTION
+from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
 from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import ActorJobsError, InvalidOption, describe
@@ -98,6 +99,8 @@ class PooledDatabase:
         engine: Engine,
         *,
         for_application: Callable[[], Engine],
+        credentials: CredentialSource | None,
+        connect_timeout_seconds: float,
         timeout_seconds: float | None = None,
     ) -> None:
         """Wrap `engine`. `for_application` creates the application's own engine."""
@@ -105,6 +108,8 @@ class PooledDatabase:
         self.in_flight = 0
         self._engine: Any = engine
         self._for_application = for_application
+        self._credentials = credentials
+        self._connect_timeout_seconds = connect_timeout_seconds
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
         self._invalidated_at = 0.0
@@ -120,6 +125,7 @@ class PooledDatabase:
         self._last_release_at = 0.0
         """The time at which a slot was last released."""
         event.listen(engine, "do_connect", self._connect)
+        event.listen(engine, "connect", _record_connect_time)
         event.listen(engine, "connect", self._on_connect)
         event.listen(engine, "checkout", self._on_checkout)
 
@@ -132,7 +138,12 @@ class PooledDatabase:
         if self._async_engine is None:
             from sqlalchemy.ext.asyncio import AsyncEngine
 
-            self._async_engine = AsyncEngine(self._for_application())
+            engine = self._for_application()
+            event.listen(engine, "do_connect", self._set_credentials)
+            event.listen(engine, "connect", _record_connect_time)
+            event.listen(engine, "checkout", self._on_checkout)
+            event.listen(engine, "handle_error", self._on_application_error)
+            self._async_engine = AsyncEngine(engine)
         return self._async_engine
 
     async def _run_transaction(self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool) -> T:
@@ -224,7 +235,6 @@ class PooledDatabase:
                 kept.close()
 
     def _on_connect(self, _connection: Any, record: Any) -> None:
-        record.info["connected_at"] = time.monotonic()
         record.info[STORE_CONNECTION] = True
         self._records.add(record)
 
@@ -239,20 +249,53 @@ class PooledDatabase:
             if self.errors.code(error) in self.errors.lock_timeout:
                 return unavailable_error(error, self, LockTimeout)
             if self.errors.code(error) in self.errors.permission_denied:
+                self._on_permission_denied()
                 return permission_denied(error, self)
             if self.is_data_error(error):
                 return value_rejected(error)
-        if not isinstance(error, PoolTimeout) and time.monotonic() - self._invalidated_at > INVALIDATION_INTERVAL:
-            # Replace all connections. After a failover, their server may be read-only
-            # or lack the prepared statements.
-            self._invalidated_at = time.monotonic()
+        if not isinstance(error, PoolTimeout):
+            # After a failover, the server may be read-only or lack the prepared statements.
+            self._replace_connections()
         translated = unavailable_error(error, self)
         has_response = isinstance(error, DBAPIError) and not error.connection_invalidated
         translated.may_have_committed = not has_response and not isinstance(error, PoolTimeout)
         return translated
 
-    def _connect(self, dialect: Any, _record: Any, arguments: Any, options: Any) -> Any:
+    def _replace_connections(self) -> None:
+        if time.monotonic() - self._invalidated_at > INVALIDATION_INTERVAL:
+            self._invalidated_at = time.monotonic()
+
+    def _on_permission_denied(self) -> None:
+        # Dropping a temporary user revokes its privileges but leaves its sessions open.
+        if self._credentials is not None:
+            self._replace_connections()
+
+    def _on_application_error(self, context: ExceptionContext) -> None:
+        if self.errors.code(context.original_exception) in self.errors.permission_denied:
+            self._on_permission_denied()
+
+    def _set_credentials(self, _dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
+        """Put the current credentials in the driver's arguments for a new connection."""
+        if self._credentials is not None:
+            self.url = await_only(self._credentials.renew(self.url, self._connect_timeout_seconds))
+            for name, value in (("user", self.url.username), ("password", self.url.password)):
+                if value:
+                    options[name] = value
+                else:
+                    options.pop(name, None)
+        if not CREDENTIAL_OPTIONS.isdisjoint(self.url.query):
+            try:
+                options.update(self._load_credential_files(dict(self.url.query)))
+            except InvalidOption as error:  # The files were valid at startup, so they are being rewritten.
+                raise unavailable_error(error, self) from None
+
+    def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
+        """Return the driver's arguments for the `CREDENTIAL_OPTIONS` in a URL's query."""
+        raise NotImplementedError
+
+    def _connect(self, dialect: Any, record: Any, arguments: Any, options: Any) -> Any:
         """Connect, converting any of the driver's many errors to `StoreUnavailable`."""
+        self._set_credentials(dialect, record, arguments, options)
         try:
             return dialect.connect(*arguments, **options)
         except Exception as error:
@@ -280,6 +323,10 @@ class PooledDatabase:
         if self._async_engine is not None:
             await self._async_engine.dispose()
         await greenlet_spawn(self._engine.dispose)
+
+
+def _record_connect_time(_connection: Any, record: Any) -> None:
+    record.info["connected_at"] = time.monotonic()
 
 
 def baseline_connections(url: URL) -> int:
@@ -322,16 +369,18 @@ def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
     }
 
 
-def set_tcp_timeouts(driver_connection: Any) -> None:
+def set_tcp_timeouts(driver_connection: Any, overrides: Mapping[str, int] | None = None) -> None:
     """Make the OS close the connection after six seconds without acknowledgments.
 
     If the server's host loses power, a statement would otherwise wait for its own, much
-    longer timeout and delay the statements queued behind it.
+    longer timeout and delay the statements queued behind it. `overrides` maps the names
+    of socket options to other values.
     """
     sock = driver_connection._transport.get_extra_info("socket")
     if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _SOCKET_OPTIONS.items():
+    options = {**_SOCKET_OPTIONS, **(overrides or {})}
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, options.pop("SO_KEEPALIVE", 1))
+    for name, value in options.items():
         if hasattr(socket, name):  # macOS supports only some of these options.
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
@@ -20,7 +20,9 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
+from actorjobs._store.backends.mysql.urls import OPTIONS
 from actorjobs._store.backends.url_options import check_no_other_options, check_not_repeated, pop_connect_timeout
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
@@ -40,7 +42,6 @@ _DATA_ERROR_CODES = frozenset({1118, 1406, 3140, 3141, 4025})
 Most other data errors have their own exception class.
 """
 
-_OPTIONS = ("ssl", "ssl-mode", "sslaccept", "ssl_ca", "ssl_cert", "ssl_key", "connect_timeout", "pool_size")
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
 _STORE_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
 """The session settings for the store's own connections.
@@ -55,7 +56,7 @@ class MysqlDatabase(PooledDatabase):
 
     errors = ERRORS
 
-    def __init__(self, url: URL) -> None:
+    def __init__(self, url: URL, credentials: CredentialSource | None) -> None:
         driver_url, options, pool = _driver_settings(url)
         import_module("asyncmy")
         session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS)}
@@ -68,7 +69,17 @@ class MysqlDatabase(PooledDatabase):
         for name in ("do_commit", "do_rollback"):
             setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
         for_application = partial(_create_engine, driver_url, options, pool)
-        super().__init__(url, engine, for_application=for_application, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
+        super().__init__(
+            url,
+            engine,
+            for_application=for_application,
+            credentials=credentials,
+            connect_timeout_seconds=options["connect_timeout"],
+            timeout_seconds=TRANSACTION_TIMEOUT_SECONDS,
+        )
+
+    def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
+        return {"ssl": pop_ssl_context(query)}
 
     def is_data_error(self, error: DBAPIError) -> bool:
         return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _DATA_ERROR_CODES
@@ -132,6 +143,11 @@ def _end_transaction(end: Callable[[Any], None], pooled: Any) -> None:
         end(pooled)
 
 
+def _reject_cleartext(_connection: object) -> NoReturn:
+    """Keep the driver from sending a password, such as an RDS IAM token, unencrypted."""
+    raise ConnectionError("The server requested a cleartext password, which requires TLS. Set ssl_ca= or ssl=verify.")
+
+
 def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     """Return the URL for asyncmy, its connection arguments, and the pool options.
 
@@ -149,6 +165,8 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     }
     if context := pop_ssl_context(query):
         arguments["ssl"] = context
+    else:
+        arguments["auth_plugin_map"] = {"mysql_clear_password": _reject_cleartext}
     pool = pool_options(query)
-    check_no_other_options(query, _OPTIONS)
+    check_no_other_options(query, OPTIONS)
     return url.set(drivername="mysql+asyncmy", query={}), arguments, pool

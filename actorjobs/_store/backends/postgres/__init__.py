@@ -10,8 +10,9 @@ from actorjobs._store.backends.postgres.driver_connections import borrow
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_info
-from actorjobs._store.backends.postgres.urls import parse_url
+from actorjobs._store.backends.postgres.urls import OPTIONS, parse_url
 from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
@@ -20,10 +21,10 @@ _IN_ERROR = 3
 """The status of an aborted transaction in libpq (`PQTRANS_INERROR`)."""
 
 
-def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
+def _open_database(url: URL, clock: Clock, *, inline: bool, credentials: CredentialSource | None) -> Database:
     from actorjobs._store.backends.postgres.database import PostgresDatabase
 
-    return PostgresDatabase(url)
+    return PostgresDatabase(url, credentials)
 
 
 def _create_dialect(clock: Clock) -> Dialect:
@@ -52,6 +53,7 @@ BACKEND = Backend(
     schema=PostgresSchema(),
     errors=ERRORS,
     parse_url=parse_url,
+    url_options=OPTIONS,
     external_drivers={"psycopg": "psycopg", "psycopg2": "psycopg2"},
     external_options={"use_native_hstore": False},
     is_aborted=_is_aborted,

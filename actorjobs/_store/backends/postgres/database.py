@@ -29,6 +29,7 @@ from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_c
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
 from actorjobs._store.backends.postgres.tls import pop_tls_options
+from actorjobs._store.backends.postgres.urls import FIXED_OPTIONS, OPTIONS, pop_socket_options
 from actorjobs._store.backends.url_options import (
     check_no_other_options,
     check_not_repeated,
@@ -36,6 +37,7 @@ from actorjobs._store.backends.url_options import (
     pop_connect_timeout,
 )
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import MarkHealthy, OnError, OnNotification, TransactionHint, in_background
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
@@ -72,11 +74,6 @@ _DATA_ERROR_CLASSES = ("22", "23", "54")
 """The SQLSTATE classes for invalid data, constraint violations, and exceeded limits."""
 DEFAULT_PORT = 5432
 _SESSION_ATTRIBUTES = ("any", "read-write", "read-only", "primary", "standby", "prefer-standby")
-_OPTIONS = (
-    *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
-    *("connect_timeout", "options", "target_session_attrs", "application_name", "host", "port"),
-    *("pool_size", "listen", "prepared_statements", "pgbouncer"),
-)
 
 
 class _Direct:
@@ -197,14 +194,20 @@ class PostgresDatabase(PooledDatabase):
 
     errors = ERRORS
 
-    def __init__(self, url: URL) -> None:
+    def __init__(self, url: URL, credentials: CredentialSource | None) -> None:
         driver_url, options, pool, listen = _driver_settings(url)
         # Override the server's default, because each statement must see the latest
         # commits.
         level = "READ COMMITTED"
         store_options = options | {"async_creator_fn": partial(_connect_and_configure, self._disable_autocommit)}
         engine = create_engine(driver_url, isolation_level=level, connect_args=store_options, **pool)
-        super().__init__(url, engine, for_application=lambda: create_engine(driver_url, connect_args=options, **pool))
+        super().__init__(
+            url,
+            engine,
+            for_application=lambda: create_engine(driver_url, connect_args=options, **pool),
+            credentials=credentials,
+            connect_timeout_seconds=options["timeout"],
+        )
         self._has_prepared = self.has_autocommit = "statement_cache_size" not in options
         autocommit_engine = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._direct = _Direct(autocommit_engine)
@@ -220,6 +223,9 @@ class PostgresDatabase(PooledDatabase):
         self._connections = WeakSet[Any]()
         self._checking: asyncio.Task[None] | None = None
         event.listen(engine, "connect", self._track_connection)
+
+    def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
+        return _pop_credential_files(query)
 
     def _disable_autocommit(self) -> None:
         """Run every statement in a transaction with an explicit isolation level.
@@ -421,12 +427,16 @@ def _driver_settings(url: URL) -> _Settings:
     query: dict[str, Any] = dict(url.query)
     check_not_repeated(query, allowed={"host"})
     timeout = pop_connect_timeout(query)
+    default_name = query.pop("fallback_application_name", "actorjobs")
     options: dict[str, Any] = {
         "async_creator_fn": connect,
         "timeout": timeout or CONNECT_TIMEOUT_SECONDS,
         "command_timeout": STATEMENT_TIMEOUT_SECONDS,
-        "server_settings": {"application_name": query.pop("application_name", "actorjobs")},
+        "server_settings": {"application_name": query.pop("application_name", default_name)},
+        "socket_options": pop_socket_options(query),
     }
+    for name, values in FIXED_OPTIONS.items():
+        pop_choice(query, name, values)
     if "options" in query:
         options["server_settings"]["options"] = query.pop("options")
     query.pop("supa", None)  # Supabase's label for the source of a URL.
@@ -442,7 +452,7 @@ def _driver_settings(url: URL) -> _Settings:
     hosts: Any = query.pop("host", url.host)
     if query.get("channel_binding") == "require" and str(hosts or "/").startswith("/"):
         raise InvalidOption("channel_binding=require needs TLS, which a Unix socket does not have. Use a host name.")
-    options |= pop_tls_options(query)
+    options |= _pop_credential_files(query)
     session = pop_choice(query, "target_session_attrs", _SESSION_ATTRIBUTES)
     if hosts is not None and not isinstance(hosts, str):
         options |= _parse_hosts(hosts, port) | {"timeout": timeout or HOST_TIMEOUT_SECONDS}
@@ -455,13 +465,18 @@ def _driver_settings(url: URL) -> _Settings:
         options["target_session_attrs"] = session
     listen = query.pop("listen", None)
     pool = pool_options(query)
-    check_no_other_options(query, _OPTIONS)
+    check_no_other_options(query, OPTIONS)
     return _Settings(
         url=url.set(drivername="postgresql+asyncpg", query={}),
         options=options,
         pool=pool,
         listen=None if listen is None else _parse_hosts((str(listen),), port),
     )
+
+
+def _pop_credential_files(query: dict[str, Any]) -> dict[str, Any]:
+    # Like libpq, asyncpg ignores a password file that does not exist.
+    return pop_tls_options(query) | {"passfile": query.pop("passfile", None)}
 
 
 def _is_port(value: str) -> bool:

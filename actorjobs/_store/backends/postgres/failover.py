@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Mapping
 from importlib import import_module
 from itertools import product
 from typing import Any, Final
@@ -23,14 +24,30 @@ _connection_servers: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary
 
 _SSL_REQUEST = bytes.fromhex("0000000804d2162f")
 """The shortest request that PostgreSQL and its proxies respond to without a login."""
+_ROLE_OPTION = re.compile(r"(-c\s*|--)role=(?!none(\s|$))")
+_IF_ROLE_IS_SET = "SELECT WHERE current_setting('role') <> 'none'"
 
 
-async def connect(**options: Any) -> Any:
+async def connect(*, socket_options: Mapping[str, int], **options: Any) -> Any:
     """Open an asyncpg connection, where `host` and `port` may be lists."""
     has_several_hosts = isinstance(options.get("host"), list)
     connection: Any = await (_connect_to_first(**options) if has_several_hosts else _connect(**options))
-    set_tcp_timeouts(connection)
+    try:
+        set_tcp_timeouts(connection, socket_options)
+        await _check_role(connection, options["server_settings"].get("options", ""))
+    except BaseException:
+        connection.terminate()
+        raise
     return connection
+
+
+async def _check_role(connection: Any, startup_options: str) -> None:
+    """Fail if a connection pooler has dropped the startup option that selects a role."""
+    if _ROLE_OPTION.search(startup_options) and await connection.execute(_IF_ROLE_IS_SET) != "SELECT 1":
+        raise ConnectionError(
+            "The role in options= or Django's assume_role was ignored, probably by a connection pooler. "
+            "Connect directly, or set the role with ALTER ROLE ... SET role."
+        )
 
 
 async def _connect_to_first(

@@ -3,8 +3,35 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from sqlalchemy.engine import URL, make_url
+
+from actorjobs._store.backends.url_options import pop_choice
+from actorjobs._store.sql.pooled import describe_option
+from actorjobs.errors import InvalidOption
+
+_TCP_OPTIONS = {
+    "keepalives_idle": ("TCP_KEEPIDLE", 32767),
+    "keepalives_interval": ("TCP_KEEPINTVL", 32767),
+    "keepalives_count": ("TCP_KEEPCNT", 127),
+    "tcp_user_timeout": ("TCP_USER_TIMEOUT", 2**31 - 1),
+}
+"""The socket option that each libpq option sets, and the maximum that Linux allows."""
+FIXED_OPTIONS = {
+    "gssencmode": ("disable", "prefer"),
+    "client_encoding": ("UTF8", "utf8", "UTF-8", "utf-8"),
+    "sslcompression": ("0",),
+    "sslsni": ("1",),
+    "load_balance_hosts": ("disable",),
+}
+"""The libpq options that asyncpg lacks, each with the values that match its behavior."""
+OPTIONS = (
+    *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
+    *("connect_timeout", "options", "target_session_attrs", "application_name", "fallback_application_name"),
+    *("host", "port", "passfile", "keepalives", *_TCP_OPTIONS, *FIXED_OPTIONS),
+    *("pool_size", "listen", "prepared_statements", "pgbouncer"),
+)
 
 _SEVERAL_HOSTS = re.compile(r"(?P<before>postgres[^:]*://([^@/]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>.*)", re.DOTALL)
 
@@ -18,3 +45,19 @@ def parse_url(text: str) -> URL:
         hosts = [("host", host) for host in match["hosts"].split(",")]
         url = make_url(match["before"] + match["after"]).update_query_pairs(hosts)
     return url.set(drivername="postgresql") if url.get_backend_name() == "postgres" else url
+
+
+def pop_socket_options(query: dict[str, Any]) -> dict[str, int]:
+    """Remove libpq's keepalive options from a URL's query and return socket options.
+
+    Raises:
+        InvalidOption: A value is not an integer or is out of range.
+    """
+    options = {"SO_KEEPALIVE": int(pop_choice(query, "keepalives", ("0", "1")) or 1)}
+    for name, (socket_option, maximum) in _TCP_OPTIONS.items():
+        value: str = query.pop(name, "0")
+        if not (value.isdecimal() and len(value) <= 10 and int(value) <= maximum):
+            raise InvalidOption(f"{name} must be an integer from 0 to {maximum}. Got {describe_option(value)}.")
+        if int(value):
+            options[socket_option] = int(value)
+    return options

@@ -11,13 +11,14 @@ from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import COMMITTED, wake_workers_of
 from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
 
 
-def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
+def _open_database(url: URL, clock: Clock, *, inline: bool, credentials: CredentialSource | None) -> Database:
     from actorjobs._store.backends.sqlite.database import SqliteDatabase
 
     return SqliteDatabase(url, inline=inline, durable=not clock.is_virtual)
