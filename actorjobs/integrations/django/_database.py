@@ -4,58 +4,43 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
-from urllib.parse import quote, urlencode
 
 from django.db import OperationalError, connections, transaction
 
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.sql.database import aborted_error
-from actorjobs.errors import InvalidOption
-
-URL_OPTIONS = frozenset(
-    {
-        *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
-        *("connect_timeout", "options", "target_session_attrs", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key"),
-    }
-)
-"""The PostgreSQL and MySQL options that a store URL accepts under the same name."""
-CONNECTION_OPTIONS = ("ssl", "gss", "require", "service", "passfile", "hostaddr", "unix_socket", "read_default_file")
-"""The prefixes of the options that affect a connection's target or security."""
+from actorjobs._support.url_source import UrlSource
+from actorjobs.integrations.django._server_url import build_server_url
 
 
 def database_url(alias: str) -> str:
-    """Return the store URL for a Django database, in the form of `ACTORJOBS_STORE_URL`.
+    """Return the store URL for a Django database, with its current credentials.
+
+    This can block, because a backend may request a token.
 
     Raises:
         InvalidOption: The database has an option that the URL would not carry over.
     """
     connection = connections[alias]
-    config = connection.settings_dict
-    name = str(config["NAME"])
     if connection.vendor == "sqlite":
-        return f"sqlite:///{name}"
-    # `None` means unset.
-    driver_options = {key: value for key, value in config["OPTIONS"].items() if value is not None}
-    if driver_options.get("gssencmode") in ("disable", "prefer"):  # Neither asks for something that asyncpg lacks.
-        del driver_options["gssencmode"]
-    if isinstance(driver_options.get("ssl"), dict) and driver_options["ssl"]:  # MySQL's {"ca": ..., "cert": ...}
-        files: dict[str, Any] = driver_options.pop("ssl")
-        driver_options |= {f"ssl_{key}": value for key, value in files.items() if value is not None}
-    if unsupported := sorted(key for key in driver_options.keys() - URL_OPTIONS if key.startswith(CONNECTION_OPTIONS)):
-        raise InvalidOption(
-            f"DATABASES[{alias!r}] has the option {unsupported[0]!r}, which a worker's connections would ignore. "
-            'Set the store URL explicitly with ACTORJOBS = {"store": "' + connection.vendor + '://..."}.'
-        )
-    user, password, host = (quote(str(config[key] or ""), safe="") for key in ("USER", "PASSWORD", "HOST"))
-    options = {key: value for key, value in driver_options.items() if key in URL_OPTIONS}
-    if host.startswith("%2F"):  # The host is the directory of a Unix socket.
-        options["host"] = str(config["HOST"])
-        host = ""
-    port = f":{config['PORT']}" if config["PORT"] else ""
-    query = f"?{urlencode(options)}" if options else ""
-    return f"{connection.vendor}://{user}:{password}@{host}{port}/{quote(name, safe='')}{query}"
+        return f"sqlite:///{connection.settings_dict['NAME']}"
+    return build_server_url(connection)
+
+
+def default_store(alias: str) -> str | UrlSource:
+    """Return the `store_url` setting for a Django database, without blocking."""
+    connection = connections[alias]
+    if connection.vendor == "sqlite":
+        return database_url(alias)
+    return _get_source(alias, connection.settings_dict["NAME"])
+
+
+@cache
+def _get_source(alias: str, _name: str) -> UrlSource:
+    """Return one source per database name, because tests switch to another database."""
+    return UrlSource("store", partial(database_url, alias), f"the backend of DATABASES[{alias!r}]")
 
 
 def external_database(alias: str) -> ExternalDatabase:

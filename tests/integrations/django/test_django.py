@@ -62,55 +62,6 @@ def run_cases(url: str, *modules: str, **environment: str) -> None:
     manage(url, "test", "--keepdb", "--noinput", *(f"{HERE}.{module}" for module in modules), **environment)
 
 
-@pytest.mark.long
-def test_database_options_set_to_none_are_ignored() -> None:
-    code = """
-from django.conf import settings
-DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": "db", "USER": "ann", "PASSWORD": "x"}
-options = {"sslmode": "require", "sslcert": None, "service": None}
-settings.configure(DATABASES={"default": {**DATABASE, "OPTIONS": options}})
-from actorjobs.integrations.django._database import database_url
-print(database_url("default"))
-"""
-    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert process.stdout == "postgresql://ann:x@db/shop?sslmode=require\n"
-
-
-@pytest.mark.long
-def test_tls_options_are_passed_on_or_rejected() -> None:
-    code = """
-from types import SimpleNamespace
-from actorjobs import InvalidOption
-from actorjobs.integrations.django import _database
-
-def show(vendor, **options):
-    config = {"NAME": "shop", "HOST": "db", "PORT": "", "USER": "ann", "PASSWORD": "x", "OPTIONS": options}
-    _database.connections = {"default": SimpleNamespace(vendor=vendor, settings_dict=config)}
-    try:
-        print(_database.database_url("default").partition("?")[2])
-    except InvalidOption as error:
-        print("rejected", str(error).split("'")[3])
-
-show("postgresql", sslrootcert="/ca", channel_binding="require", connect_timeout=5, options="-c a=b", pool=True)
-show("mysql", ssl={"ca": "/ca"}, ssl_mode="VERIFY_CA", charset="utf8mb4")
-show("postgresql", ssl_min_protocol_version="TLSv1.3")
-show("mysql", ssl={"cipher": "AES"})
-show("mysql", ssl=True)
-show("postgresql", gssencmode="require")
-show("postgresql", gssencmode="disable")
-"""
-    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert process.stdout.splitlines() == [
-        "sslrootcert=%2Fca&channel_binding=require&connect_timeout=5&options=-c+a%3Db",
-        "ssl_mode=VERIFY_CA&ssl_ca=%2Fca",
-        "rejected ssl_min_protocol_version",
-        "rejected ssl_cipher",
-        "rejected ssl",
-        "rejected gssencmode",
-        "",
-    ]
-
-
 @pytest.mark.slow
 def test_jobs(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases", "view_cases")
