@@ -114,6 +114,7 @@ nav:
           - docs/recipes/alerts.md
           - docs/recipes/imports.md
           - docs/recipes/claim-check.md
+          - docs/recipes/postgres-schema.md
           - docs/recipes/throttled-api.md
           - docs/recipes/approvals.md
           - docs/recipes/sagas.md
@@ -122,6 +123,7 @@ nav:
           - docs/production/workers.md
           - docs/production/databases.md
           - docs/production/rabbitmq.md
+          - docs/production/credentials.md
           - docs/production/deploys.md
           - docs/production/upgrading.md
           - docs/production/kubernetes.md

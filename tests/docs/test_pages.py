@@ -32,6 +32,7 @@ NEEDS_S3 = "docs/recipes/claim-check.md"
 NEEDS_POSTGRES_SERVER = (
     "docs/integrations/orms.md",
     "docs/integrations/serverless.md",
+    "docs/recipes/postgres-schema.md",
     "docs/security/row-level-security.md",
 )
 """Pages that get a server of their own, whose superuser's URL is in `DATABASE_URL`."""
