@@ -39,7 +39,7 @@ class _RootGroup(TyperGroup):
 
 
 def _hide_flag_types(command: Any, ctx: Any) -> None:
-    """Remove the `<bool>` that Typer 0.29 shows beside flags, which take no value."""
+    """Remove the `<bool>` that Typer 0.29 shows for flags, which take no value."""
     for parameter in command.get_params(ctx):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""

@@ -440,7 +440,8 @@ async def _invoke(current: StepTry) -> Any:
     current.journal.threads += 1
     try:
         if test_thread := find_test_thread():
-            value, error, _ = BranchOutcome(await test_thread.call_sync(current.call_in_thread))
+            value = await test_thread.call_sync(current.call_in_thread)
+            error = None
         else:
             # The queue's concurrency already limits the threads, so do not share a limiter.
             limiter = anyio.CapacityLimiter(1)

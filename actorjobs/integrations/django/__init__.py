@@ -9,6 +9,6 @@ Runs are dispatched on Django's database connection, so a run dispatched inside
 `actorjobs.integrations.django.backend.TaskBackend` is a backend for `django.tasks`.
 """
 
-from actorjobs.integrations.django._options import job_options
+from actorjobs.integrations.django._tasks.options import job_options
 
 __all__ = ["job_options"]

@@ -16,7 +16,7 @@ from actorjobs._runtime import Runtime
 from actorjobs._support.text import did_you_mean
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._discovery import discover_modules
-from actorjobs.integrations.django._options import HAS_TASKS
+from actorjobs.integrations.django._tasks.options import HAS_TASKS
 
 LISTS = frozenset({"jobs", "schedules", "middleware", "dispatch_middleware", "observers"})
 """The options that hold a list of objects."""
@@ -60,7 +60,7 @@ def load_options() -> dict[str, Any]:
     modules = discover_modules()
     jobs += [definition for module in modules for definition in find_definitions(module)]
     if HAS_TASKS:
-        from actorjobs.integrations.django._task_jobs import discover_task_jobs, task_queues
+        from actorjobs.integrations.django._tasks.jobs import discover_task_jobs, task_queues
 
         modules += [module for job in jobs if isinstance(job, ModuleType) for module in with_submodules(job)]
         jobs += discover_task_jobs(modules)

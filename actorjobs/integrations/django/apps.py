@@ -12,8 +12,8 @@ from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
 from actorjobs._support.framework_hooks import around_calls, around_threads, first_imports, thread_bridges
 from actorjobs.integrations.django._connections import bridge, fresh_connections, scope_connections
-from actorjobs.integrations.django._options import HAS_TASKS
 from actorjobs.integrations.django._schema import sync_schema
+from actorjobs.integrations.django._tasks.options import HAS_TASKS
 
 
 class ActorjobsConfig(AppConfig):
@@ -58,13 +58,13 @@ def _scheduled(task: Any, kwargs: Mapping[str, Any]) -> Envelope:
 
 
 def _to_job(task: Any) -> Definition:
-    from actorjobs.integrations.django._task_jobs import task_to_job
+    from actorjobs.integrations.django._tasks.jobs import task_to_job
 
     return task_to_job(task)
 
 
 if HAS_TASKS:  # This cannot wait for `ready`, because models may import a module that defines schedules.
-    from actorjobs.integrations.django._task_api import Task
+    from actorjobs.integrations.django._tasks.api import Task
 
     envelope_adapters[Task] = _scheduled
     definition_adapters[Task] = _to_job

@@ -15,8 +15,8 @@ import actorjobs as aj
 from actorjobs._jobs.declare.schedule import envelope_for_tick
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
-from actorjobs.integrations.django._task_api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
-from actorjobs.integrations.django._task_jobs import ANY_TASK
+from actorjobs.integrations.django._tasks.api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
+from actorjobs.integrations.django._tasks.jobs import ANY_TASK
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.errands import search, startup
 from tests.integrations.django.errands.api import task
@@ -76,7 +76,8 @@ class Tasks(TransactionTestCase):
         added = add.enqueue(1, b=2)
         numbered = number.enqueue()
         failed = fail.enqueue()
-        undiscovered = elsewhere.enqueue(7)
+        with self.assertLogs("actorjobs", "WARNING"):
+            undiscovered = elsewhere.enqueue(7)
         with self.assertLogs("actorjobs"):
             perform(added, numbered, failed, undiscovered)
         assert [added.return_value, numbered.return_value, undiscovered.return_value] == [3, 1, -7]

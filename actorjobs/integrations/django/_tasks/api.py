@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import django
 
-from actorjobs.integrations.django._options import HAS_TASKS
+from actorjobs.integrations.django._tasks.options import HAS_TASKS
 
 if not HAS_TASKS:
     raise ImportError(

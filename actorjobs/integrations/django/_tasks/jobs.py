@@ -32,9 +32,7 @@ from actorjobs.errors import (
     RetryLater,
     Snooze,
 )
-from actorjobs.integrations.django._arguments import task_limit, task_uniqueness
-from actorjobs.integrations.django._options import OPTIONS
-from actorjobs.integrations.django._task_api import (
+from actorjobs.integrations.django._tasks.api import (
     BaseTaskBackend,
     Task,
     TaskContext,
@@ -46,6 +44,8 @@ from actorjobs.integrations.django._task_api import (
     task_finished,
     task_started,
 )
+from actorjobs.integrations.django._tasks.arguments import task_limit, task_uniqueness
+from actorjobs.integrations.django._tasks.options import OPTIONS
 
 ANY_TASK = "django:task"
 """The catch-all job for tasks that workers cannot discover."""

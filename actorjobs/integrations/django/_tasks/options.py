@@ -14,7 +14,7 @@ from actorjobs._jobs import JobOptions
 from actorjobs._jobs.definition import prefix_errors
 from actorjobs._jobs.options.spec import JOB_CHECKS, check_options
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations.django._arguments import check_names
+from actorjobs.integrations.django._tasks.arguments import check_names
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -1,0 +1,1 @@
+"""Run `django.tasks` tasks as jobs."""
