@@ -35,6 +35,7 @@ pytest.register_assert_rewrite("tests.store.conformance")
 
 from tests.store.databases import (  # noqa: E402
     Stores,
+    cache_startup_work,
     create_database,
     drop_database,
     emptied,
@@ -100,6 +101,8 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        gc.freeze()
+        gc.set_threshold(20_000)  # `without_garbage` collects after each test anyway.
         gc.enable()
 
 
@@ -140,9 +143,10 @@ def generous_time_budgets() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compiled_once() -> Iterator[None]:
+def shared_caches() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         share_compiled_statements(patch)
+        cache_startup_work(patch)
         yield
 
 

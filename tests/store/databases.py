@@ -6,6 +6,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
 
-from actorjobs._store import Store, open_store
+from actorjobs._store import Store, open_store, retention
+from actorjobs._store.schema import comparison
 from actorjobs._store.schema.tables import metadata, runs, schedules
 from actorjobs._store.sql.migrate import upgrade
+from actorjobs._store.workflows import batches
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance import OpenStore, OpenTransaction
@@ -48,6 +51,23 @@ def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
         self.update_execution_options(compiled_cache=compiled)
 
     patch.setattr(Engine, "__init__", init_sharing)
+
+
+def cache_startup_work(patch: pytest.MonkeyPatch) -> None:
+    """Cache the pure functions that dominate a runtime's schema check and first purge."""
+    for module, name in ((retention, "is_active_parent"), (retention, "is_awaited"), (batches, "is_active_parent")):
+        patch.setattr(module, name, cache(getattr(module, name)))
+
+    compare_column = comparison._compare_column
+    differences: dict[object, str | None] = {}
+
+    def compare_once(expected: Any, actual: Any, dialect: Dialect) -> str | None:
+        key = (expected, actual, type(dialect), dialect.server_version_info)
+        if key not in differences:
+            differences[key] = compare_column(expected, actual, dialect)
+        return differences[key]
+
+    patch.setattr(comparison, "_compare_column", compare_once)
 
 
 def migrated_file(path: Path) -> Path:
