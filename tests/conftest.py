@@ -78,10 +78,17 @@ With `--dist loadgroup`, any other module runs in one process and starts its ser
 OMITTED = pytest.StashKey[dict[str, int]]()
 
 TIME_BUDGETS = (
+    "actorjobs._admin.runs.MAX_FILL_SECONDS",
+    "actorjobs._admin.runs.MAX_FIND_SECONDS",
     "actorjobs._engine.executor.ATTEMPT_LOOKUP_TIMEOUT",
+    "actorjobs._engine.pool.IS_ALIVE_TIMEOUT",
+    "actorjobs._jobs.policy.POLICY_TIMEOUT",
     "actorjobs._store.schedules.MAX_PLANNING_SECONDS",
+    "actorjobs._store.search.pagination.SCAN_SECONDS",
     "actorjobs._worker.heartbeat.WARN_AFTER_SECONDS",
     "actorjobs._worker.idle.BUSY_SECONDS",
+    "actorjobs._worker.observers.CALL_TIMEOUT",
+    "actorjobs._worker.observers.CLOSE_SECONDS",
 )
 """Real durations after which the package cuts work short or logs a warning."""
 
@@ -90,6 +97,7 @@ SWITCHES = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
 """Command-line switches for Chromium."""
 
 # By default, Hypothesis fails a test when an example is slow to generate or to run.
+# A test that passes its own `suppress_health_check` replaces this list, and must include `too_slow`.
 settings.register_profile("untimed", max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 

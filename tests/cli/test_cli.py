@@ -370,7 +370,7 @@ def test_worker_processes_are_restarted_and_stop_together(shell: Shell) -> None:
 
     def status(number: int, path: str) -> int:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port + number}{path}", timeout=2) as response:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port + number}{path}", timeout=TIMEOUT_SECONDS) as response:
                 return int(response.status)
         except urllib.error.HTTPError as error:
             return error.code

@@ -83,7 +83,7 @@ def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path)
         started = {name: start(name) for name in run}
         wait_until(lambda: is_responding("http://127.0.0.1:8000/docs"), tmp_path)
         order = {"email": "ada@example.org", "item": "A blue teapot", "cents": 4200}
-        assert httpx.post("http://127.0.0.1:8000/orders", json=order).json() == {"order": 1}
+        assert httpx.post("http://127.0.0.1:8000/orders", json=order, timeout=TIMEOUT_SECONDS).json() == {"order": 1}
         wait_until(lambda: "Subject: Invoice 1" in (tmp_path / "sandbox").read_text(), tmp_path)
     assert started["worker"].returncode == 0, (tmp_path / "worker").read_text()
     assert (tmp_path / "sandbox").read_text().count("charged 4200 cents") == 1
@@ -91,7 +91,7 @@ def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path)
 
 def is_responding(url: str) -> bool:
     try:
-        return httpx.get(url).is_success
+        return httpx.get(url, timeout=TIMEOUT_SECONDS).is_success
     except httpx.TransportError:
         return False
 

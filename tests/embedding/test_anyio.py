@@ -14,6 +14,7 @@ import pytest
 import actorjobs as aj
 from tests.conftest import MakeRuntime
 from tests.embedding.scenario import double, endless, exercise, open_and_exercise
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 @pytest.fixture(params=[False, True], ids=["asyncio", "uvloop"])
@@ -43,7 +44,7 @@ def test_tasks_of_a_group_dispatch_and_wait(runtime: aj.Runtime, run: Callable[.
 
 def test_enclosing_timeout_still_releases_running_runs(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     async def main() -> str:
-        with anyio.move_on_after(30) as scope:
+        with anyio.move_on_after(TIMEOUT_SECONDS) as scope:
             async with runtime:
                 run_id = (await endless.dispatch()).id
                 while (await runtime.runs.get(run_id)).state is not aj.RunState.RUNNING:

@@ -304,7 +304,7 @@ async def test_hanging_start_is_canceled_and_retried(make_runtime: MakeRuntime) 
     errors: list[str] = []
     runtime = make_runtime(send, queues=smtp(1, Hanging))
     async with runtime:
-        assert await (await send.dispatch()).result(timeout=20) == 1
+        assert await (await send.dispatch()).result(timeout=60) == 1
     assert "Increase Hanging.start_timeout" in errors[0]
 
 

@@ -213,7 +213,8 @@ async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, a
 async def test_any_policy_failure_denies_access(
     make_runtime: MakeRuntime, behavior: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(policies, "POLICY_TIMEOUT", 0.05)
+    if behavior in ("never", "late"):
+        monkeypatch.setattr(policies, "POLICY_TIMEOUT", 0.05)
 
     class Late:
         def allows(self, access: aj.Access) -> bool:

@@ -34,7 +34,9 @@ async def served(framework: str, tmp_path: Path) -> AsyncGenerator[Served]:
         if framework == "fastapi":
             command = ["-m", "actorjobs", "worker", "web_fastapi:runtime"]
             variables = {"PYTHONPATH": f"{EXAMPLES}:{EXAMPLES.parent}"}
-            worker = Served(await start_python(command, tmp_path, variables), httpx.AsyncClient())
+            worker = Served(
+                await start_python(command, tmp_path, variables), httpx.AsyncClient(timeout=TIMEOUT_SECONDS)
+            )
             stack.push_async_callback(worker.stop)
         path = str(EXAMPLES / f"web_{framework}.py")
         yield await stack.enter_async_context(serving([path], tmp_path, {}))

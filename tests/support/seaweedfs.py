@@ -62,7 +62,7 @@ def s3_server(program: str, directory: Path, bucket: str) -> Iterator[dict[str, 
 
 def _can_write(bucket_url: str) -> bool:
     try:
-        httpx.put(bucket_url, trust_env=False)
-        return httpx.put(f"{bucket_url}/ready", content=b"ready", trust_env=False).is_success
+        httpx.put(bucket_url, timeout=TIMEOUT_SECONDS, trust_env=False)
+        return httpx.put(f"{bucket_url}/ready", content=b"ready", timeout=TIMEOUT_SECONDS, trust_env=False).is_success
     except httpx.TransportError:
         return False

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from opentelemetry.context import Context
 from opentelemetry.sdk.trace import ReadableSpan, Span, SpanProcessor, TracerProvider
@@ -23,7 +23,7 @@ from tests.telemetry.support.trees import process_spans
 ACTIONS = st.sampled_from(["return", "raise", "fail", "snooze", "retry", "cancel", "exit", "hang"])
 
 
-@aj.job("scripted", retry=aj.Retry(4, aj.Fixed(0)), timeout=0.05)
+@aj.job("scripted", retry=aj.Retry(4, aj.Fixed(0)))
 async def scripted(ctx: aj.JobContext, actions: list[str]) -> None:
     match actions[(ctx.attempt - 1) % len(actions)]:
         case "raise":
@@ -45,7 +45,7 @@ async def scripted(ctx: aj.JobContext, actions: list[str]) -> None:
 
 
 @given(scenarios=st.lists(st.tuples(st.lists(ACTIONS, min_size=1, max_size=4), st.booleans()), min_size=1, max_size=4))
-@settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=15)
 def test_spans_match_recorded_attempts(scenarios: list[tuple[list[str], bool]], sqlite_template: Path) -> None:
     with tempfile.TemporaryDirectory(dir=sqlite_template.parent) as directory:
         shutil.copy(sqlite_template, Path(directory) / "store.db")
@@ -59,7 +59,7 @@ async def _check_scenarios(scenarios: list[tuple[list[str], bool]], url: str) ->
     traces = Traces(provider, exporter)
     async with traces.runtime(url, scripted, random=random.Random(1)) as runtime:
         runs = [
-            await scripted.options(delay=0.001 if is_delayed else None).dispatch(actions)
+            await scripted.options(delay=0.001 if is_delayed else None, timeout=0.05).dispatch(actions)
             for actions, is_delayed in scenarios
         ]
         for run in runs:
@@ -90,7 +90,7 @@ async def test_attempt_trace_ids_are_stored_on_mariadb(traces: Traces, mariadb_u
 
 async def _check_trace_ids(traces: Traces, url: str) -> None:
     async with traces.runtime(url, scripted) as runtime:
-        run = await scripted.options(delay=0.001, timeout=3600).dispatch(["raise", "return"])
+        run = await scripted.options(delay=0.001).dispatch(["raise", "return"])
         await runtime.runs.wait(run.id, timeout=60)
         attempts = await runtime.runs.attempts(run.id)
         stored = await runtime.runs.get(run.id)

@@ -20,6 +20,7 @@ import pytest
 from tests.brokers.topologies import forget
 from tests.cli.conftest import Shell
 from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_SECONDS
 from tests.telemetry.support.receiver import Received, Receiver, program, receiving, wait_for_port
 
 pytestmark = [
@@ -195,7 +196,7 @@ def _sign_up(shop: Shell, path: str) -> str:
             wait_for_port(port)
             body = json.dumps({"email": "ada@example.org"}).encode()
             request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", body, method="POST")
-            with urllib.request.urlopen(request, timeout=20) as response:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as response:
                 run_id: str = json.load(response)["id"]
             web.send_signal(signal.SIGTERM)
             web.wait(timeout=60)

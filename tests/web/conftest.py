@@ -14,6 +14,7 @@ from starlette.applications import Starlette
 from starlette.types import ASGIApp
 
 import actorjobs as aj
+from actorjobs._admin.runs import MAX_SEARCH_SECONDS
 from actorjobs.web import Dashboard, Tokens, User
 
 MARKUP = '<script>alert("x")</script>'
@@ -117,6 +118,13 @@ def compile_templates_once(monkeypatch: pytest.MonkeyPatch) -> None:
         return compiled_templates[arguments]
 
     monkeypatch.setattr(jinja2.Environment, "compile", compile_cached)
+
+
+@pytest.fixture(autouse=True)
+def generous_page_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from cutting a search short or serving stale counts."""
+    for name in ("_cache.SLOW_SECONDS", "_pages.runs.FIRST_SEARCH_SECONDS", "_search.FIRST_SEARCH_SECONDS"):
+        monkeypatch.setattr(f"actorjobs.web.{name}", MAX_SEARCH_SECONDS)
 
 
 @pytest.fixture

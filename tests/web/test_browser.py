@@ -18,6 +18,7 @@ import uvicorn
 import actorjobs as aj
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
+from tests.support.waiting import TIMEOUT_SECONDS
 from tests.web.conftest import Order, Shop, order, slow
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[tuple[Shop, str]]:
     dashboard = Dashboard(runtime, authorize=local_user)
     config = uvicorn.Config(dashboard, port=0, log_level="error", lifespan="off", timeout_graceful_shutdown=1)
     server = uvicorn.Server(config)
-    async with runtime, httpx.AsyncClient() as client:
+    async with runtime, httpx.AsyncClient(timeout=TIMEOUT_SECONDS) as client:
         serving = asyncio.create_task(server.serve())
         while not server.started:
             await asyncio.sleep(0.01)
@@ -52,6 +53,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[tuple[Shop, str]]:
 async def page(browser: Browser, site: tuple[Shop, str]) -> AsyncGenerator[Page]:
     context = await browser.new_context()
     page = await context.new_page()
+    page.set_default_timeout(1000 * TIMEOUT_SECONDS)
     errors: list[str] = []
     page.on("console", lambda message: errors.append(message.text) if message.type in ("error", "warning") else None)
     page.on("pageerror", lambda error: errors.append(str(error)))
@@ -99,6 +101,7 @@ async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple
         await site[0].finished_run(number, tenant="acme")
     context = await browser.new_context(viewport={"width": 390, "height": 844}, is_mobile=True, has_touch=True)
     page = await context.new_page()
+    page.set_default_timeout(1000 * TIMEOUT_SECONDS)
     await page.goto(site[1])
     await page.get_by_role("link", name="Replay 3 runs").tap()
     await page.get_by_role("button", name="Replay 3 runs").tap()
@@ -155,6 +158,7 @@ async def test_page_reports_a_failed_refresh(
     """The page keeps its content and resumes updating once requests succeed."""
     context = await browser.new_context()
     page = await context.new_page()
+    page.set_default_timeout(1000 * TIMEOUT_SECONDS)
     await page.goto(site[1])
 
     async def fail_request(route: Route) -> None:
@@ -219,6 +223,7 @@ async def test_long_names_and_messages_do_not_widen_pages(browser: Browser, site
         await runtime.runs.wait(run.id, 60)
     for width in (1280, 320):
         page = await browser.new_page(viewport={"width": width, "height": 700})
+        page.set_default_timeout(1000 * TIMEOUT_SECONDS)
         for path in ("/", "/errors", "/runs", f"/runs?q=job:{long.name}", f"/runs/{run.id}"):
             await page.goto(site[1] + path)
             assert await page.evaluate("document.documentElement.scrollWidth") <= width, path
@@ -246,6 +251,7 @@ async def test_pages_pass_accessibility_checks(browser: Browser, site: tuple[Sho
     for width in (1280, 320):
         context = await browser.new_context(color_scheme=scheme, viewport={"width": width, "height": 700})
         page = await context.new_page()
+        page.set_default_timeout(1000 * TIMEOUT_SECONDS)
         for path in paths:
             await page.goto(site[1] + path)
             results = await Axe().run(page)

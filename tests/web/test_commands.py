@@ -12,6 +12,7 @@ import pytest
 
 from tests.cli.conftest import Cli, Shell, cli, shell
 from tests.cli.test_cli import wait_for
+from tests.support.waiting import TIMEOUT_SECONDS
 
 __all__ = ["cli", "shell"]
 
@@ -40,7 +41,9 @@ def test_clients_in_other_languages_can_dispatch_a_run(shell: Shell, cli: Cli) -
     by_curl = subprocess.run([example, url[0], "ada@example.org"], capture_output=True, check=True, timeout=300)
     assert json.loads(by_curl.stdout)["id"] == first["id"]
     assert shell("worker", "--burst").returncode == 0
-    wait_for(lambda: httpx.get(f"{url[0]}api/v1/runs/{first['id']}").json()["state"] == "succeeded")
+    wait_for(
+        lambda: httpx.get(f"{url[0]}api/v1/runs/{first['id']}", timeout=TIMEOUT_SECONDS).json()["state"] == "succeeded"
+    )
     dashboard.terminate()
     assert dashboard.wait(60) == 0
 
@@ -70,8 +73,8 @@ def test_root_path_works_whether_or_not_the_proxy_strips_it(shell: Shell) -> Non
     url = re.search(r"http://\S+(?=ops/jobs/$)", dashboard.stdout.readline())
     assert url is not None
     for path in ("runs", "ops/jobs/runs"):
-        assert 'href="/ops/jobs/static/app.css"' in httpx.get(url[0] + path).text
-    assert httpx.get(f"{url[0]}ops/jobs/static/app.css").status_code == 200
+        assert 'href="/ops/jobs/static/app.css"' in httpx.get(url[0] + path, timeout=TIMEOUT_SECONDS).text
+    assert httpx.get(f"{url[0]}ops/jobs/static/app.css", timeout=TIMEOUT_SECONDS).status_code == 200
     dashboard.terminate()
     assert dashboard.wait(60) == 0
 
@@ -82,9 +85,10 @@ def test_printed_url_signs_the_user_in(shell: Shell) -> None:
     assert dashboard.stdout is not None
     url = re.search(r"(http://.*/)signin\?token=\S{22}", dashboard.stdout.readline())
     assert url is not None
-    assert httpx.get(url[1]).status_code == 401
-    assert httpx.get(url[0][:-1], follow_redirects=True).status_code == 401
-    with httpx.Client() as browser:
+    # The URL is printed before Uvicorn starts, and the first request compiles the templates.
+    with httpx.Client(timeout=TIMEOUT_SECONDS) as browser:
+        assert browser.get(url[1]).status_code == 401
+        assert browser.get(url[0][:-1], follow_redirects=True).status_code == 401
         signed_in = browser.get(url[0], follow_redirects=True)
         assert (signed_in.status_code, str(signed_in.url)) == (200, url[1])
     dashboard.terminate()

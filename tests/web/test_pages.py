@@ -21,6 +21,7 @@ from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.lease import new_worker
 from actorjobs.web import Dashboard, Tokens
 from actorjobs.web import _cache as cache_module
+from actorjobs.web._cache import SLOW_SECONDS
 from actorjobs.web._auth.permissions import local_user
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages.jobs import success_rate
@@ -54,6 +55,7 @@ async def test_slow_queries_are_refreshed_less_often(monkeypatch: pytest.MonkeyP
         return calls
 
     monkeypatch.setattr(cache_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(cache_module, "SLOW_SECONDS", SLOW_SECONDS)  # Undo `generous_page_budgets`.
     cache = cache_module.QueryCache()
     results: list[int] = []
     for moment in (0, 3, 29, 33, 40):

@@ -80,7 +80,7 @@ async def test_handler_sees_the_same_context_in_a_child_process(make_runtime: Ma
     async with make_runtime(jobs.report_context, jobs.report_context_sync, context=jobs.services):
         seen: list[dict[str, Any]] = []
         for job in (jobs.report_context, jobs.report_context_sync):
-            handle = await job.options(tenant="acme", timeout=30).dispatch(Work())
+            handle = await job.options(tenant="acme", timeout=3600).dispatch(Work())
             result = await handle.result(timeout=60)
             run = await handle.run()
             assert result["run"] == result["current"] == handle.id

@@ -151,13 +151,13 @@ async def test_slow_backlog_query_runs_less_often(make_runtime: MakeRuntime, mon
     measured = Measured()
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
-        count = runtime.store.queues.backlog
+        backlog = await runtime.store.queues.backlog()
         start_times: list[float] = []
 
         async def slow_count() -> Backlog:
             start_times.append(time.monotonic())
             await asyncio.sleep(0.1)
-            return await count()
+            return backlog  # The backoff would multiply the time of a real query on a busy machine.
 
         monkeypatch.setattr(runtime.store.queues, "backlog", slow_count)
         await measured.until(lambda: len(start_times) == 2)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_SECONDS
 
 UNPACKED = Path(__file__).parents[3] / ".services" / "prometheus" / "usr" / "bin"
 NO_PROMETHEUS = "Prometheus is not installed. Run scripts/prometheus, then try again."
@@ -37,7 +38,7 @@ def find_programs() -> Programs | None:
 
 
 def fetch(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=5) as response:
+    with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response:
         body: bytes = response.read()
         return body.decode()
 
