@@ -1,8 +1,9 @@
 """Shared fixtures, and the markers that sort tests into tiers.
 
-    default   -m "not server and not long"   needs only Python
-    servers   -m "server and not long"       PostgreSQL, MariaDB, RabbitMQ and Chromium
-    long      -m long                        everything else
+    default   -m "not (slow or server or long)"    needs only Python
+    slow      -m "slow and not (server or long)"   needs only Python, but more CPU time
+    servers   -m "server and not long"             PostgreSQL, MariaDB, RabbitMQ and Chromium
+    long      -m long                              everything else
 
 `server` is derived from the fixtures of a test. SQLite tests get a file each. On a
 database server, all tests of a process share one database.
@@ -119,6 +120,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Mark the tests before `-m` selects them, then deselect what cannot run here."""
     for item in items:
         _add_markers(item)
+    _mark_slow_variants(items)
     yield
     for mark in OPT_IN_MARKERS:
         if mark not in config.option.markexpr:
@@ -193,6 +195,18 @@ def _add_markers(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.long)
     if SHARES_NOTHING.isdisjoint(item.path.parts):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("[")[0].rpartition("::")[0]))
+
+
+def _mark_slow_variants(items: list[pytest.Item]) -> None:
+    """Keep only the first eligible variant of each `slow_variants` test in the default tier."""
+    seen: set[str] = set()
+    for item in items:
+        markers = {marker.name for marker in item.iter_markers()}
+        if "slow_variants" in markers and markers.isdisjoint({"slow", "server", "long", *OPT_IN_MARKERS}):
+            test = item.nodeid.partition("[")[0]
+            if test in seen:
+                item.add_marker(pytest.mark.slow)
+            seen.add(test)
 
 
 def _needs(item: pytest.Item) -> set[str]:

@@ -13,7 +13,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  quick:
+  sqlite:
     strategy:
       fail-fast: false
       matrix:
@@ -28,7 +28,7 @@ jobs:
         id: python
         with:
           python-version: "3.11"
-      - run: scripts/test
+      - run: scripts/test --slow
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}
 
