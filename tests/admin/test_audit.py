@@ -24,6 +24,7 @@ async def audit_entries(runtime: aj.Runtime) -> list[tuple[str, str]]:
     return [(entry.action, entry.target) async for entry in runtime.audit.export()]
 
 
+@pytest.mark.slow
 async def test_each_change_from_code_is_audited_once(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[mail]).client() as runtime:
         runs = runtime.runs
@@ -85,6 +86,7 @@ async def test_each_change_from_code_is_audited_once(every_url: str) -> None:
         assert await runtime.audit.list(since=later) == []
 
 
+@pytest.mark.slow
 async def test_bulk_and_batch_actions_are_not_audited_per_run(make_runtime: MakeRuntime) -> None:
     async with make_runtime(mail).client() as runtime:
         runs = runtime.runs
@@ -134,6 +136,7 @@ async def test_entries_contain_no_payload_data(make_runtime: MakeRuntime) -> Non
         assert "ada" not in str(await runtime.audit.list())
 
 
+@pytest.mark.slow
 async def test_routine_calls_from_handlers_are_not_audited(make_runtime: MakeRuntime) -> None:
     @aj.job("audit:busy")
     async def busy() -> None:

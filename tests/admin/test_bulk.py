@@ -63,6 +63,7 @@ async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -
     assert events.count("canceled") == 20
 
 
+@pytest.mark.slow
 async def test_deletes_finished_runs_and_waiting_runs_only_on_request(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many, queues={"many": 1}) as runtime:
         finished = [await many.dispatch(Work(n=0)) for _ in range(9)]
@@ -107,6 +108,7 @@ async def test_respects_rate_and_limit(make_runtime: MakeRuntime) -> None:
             assert (await runtime.runs.cancel_many(queue="many", rate=0.01, limit=1)).done == 1
 
 
+@pytest.mark.slow
 async def test_replays_dead_letters_but_not_their_replays(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many) as runtime:
         dead = [await many.dispatch(Work(n=-1)) for _ in range(9)]
@@ -127,6 +129,7 @@ async def test_replays_dead_letters_but_not_their_replays(make_runtime: MakeRunt
         assert (await runtime.runs.retry_many(job="test:many", replayed=True, dry_run=True)).matched == 9
 
 
+@pytest.mark.slow
 async def test_retried_runs_are_requeued_and_executed(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many) as runtime:
         ids = await dispatch_runs(runtime, 9, delay=3600)
@@ -143,6 +146,7 @@ async def flaky(ctx: aj.JobContext, customer_id: int) -> int:
     return customer_id
 
 
+@pytest.mark.slow
 async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: MakeRuntime) -> None:
     async with make_runtime(flaky) as runtime:
         customer_runs = [await flaky.dispatch(7) for _ in range(9)]
@@ -234,6 +238,7 @@ async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
             await runtime.runs.cancel_many(tenant="closed")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -52,6 +52,7 @@ async def exclusive() -> None:
     await asyncio.sleep(60)
 
 
+@pytest.mark.slow
 async def test_statuses_match_explain_for_a_page_of_runs(make_runtime: MakeRuntime) -> None:
     unknown = aj.JobRef("test:unknown", Work, None)
     async with make_runtime(exclusive, wait, queues={"waiting": 2, "off": 1}) as runtime:
@@ -88,6 +89,7 @@ def hang_in_thread(ctx: aj.JobContext) -> None:
 released = asyncio.Event()
 
 
+@pytest.mark.slow
 async def test_reports_stuck_handlers_that_hold_all_slots(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -131,6 +133,7 @@ async def test_finds_late_runs_behind_many_others(make_runtime: MakeRuntime, mon
         ]
 
 
+@pytest.mark.slow
 async def test_tail_yields_each_change_once_and_in_order(make_runtime: MakeRuntime) -> None:
     client = make_runtime()
     async with make_runtime(wait) as runtime, client.client():
@@ -243,6 +246,7 @@ async def mostly_removed(ctx: aj.DurableContext) -> None:
     await ctx.wait_for("never sent", int)
 
 
+@pytest.mark.slow
 async def test_check_pending_compares_the_journal_with_the_code(
     make_runtime: MakeRuntime, clock: aj.VirtualClock
 ) -> None:

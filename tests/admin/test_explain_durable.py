@@ -7,6 +7,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+import pytest
+
 import actorjobs as aj
 from actorjobs._admin.diagnostics.explain import RunSnapshot, explain
 from actorjobs._admin.diagnostics.journal import index_followers
@@ -91,6 +93,7 @@ def test_index_agrees_with_is_followed() -> None:
         assert list(map(index_followers(journal), journal)) == [is_followed(entry, journal) for entry in journal]
 
 
+@pytest.mark.slow
 async def test_suggested_retry_resumes_every_canceled_branch(make_runtime: MakeRuntime) -> None:
     @aj.job("test:book")
     async def book(ctx: aj.DurableContext) -> list[int]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
+
 import actorjobs as aj
 from actorjobs._store.schedules import build_declaration
 from tests.conftest import MakeRuntime
@@ -32,6 +34,7 @@ async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtim
         assert {*await store.schedules.overdue()} == {"late", "held"}
 
 
+@pytest.mark.slow
 async def test_worker_reports_an_overdue_schedule_of_another_application(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(meter_provider=measured.provider).client() as runtime:

@@ -264,6 +264,7 @@ async def assert_erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -
         assert runs_in(await runtime.privacy.find(WHERE))[chain.id] == ("input_from",)
 
 
+@pytest.mark.slow
 async def test_finds_exports_and_erases_everywhere_on_sqlite(
     runs_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -330,6 +331,7 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
     }
 
 
+@pytest.mark.slow
 async def test_replays_and_descendants_are_erased_with_their_run(runtime: aj.Runtime) -> None:
     first = await mail.dispatch(email=ADA)
     await first.result()
@@ -350,6 +352,7 @@ async def test_replays_and_descendants_are_erased_with_their_run(runtime: aj.Run
     assert remaining == [str({"email": BOB})] * 2 + [str({"text": "her street"})]
 
 
+@pytest.mark.slow
 async def test_batch_drops_the_callbacks_of_an_erased_run(runtime: aj.Runtime) -> None:
     await (await gather.dispatch(email=ADA)).result()
     result = await runtime.privacy.erase(WHERE, confirm=True)
@@ -362,6 +365,7 @@ async def test_batch_drops_the_callbacks_of_an_erased_run(runtime: aj.Runtime) -
     assert "her street" not in await dump_tables(runtime)
 
 
+@pytest.mark.slow
 async def test_running_run_is_canceled_and_erased_with_late_children(runtime: aj.Runtime) -> None:
     await hang.dispatch(email=ADA)
     await until(lambda: called)
@@ -370,6 +374,7 @@ async def test_running_run_is_canceled_and_erased_with_late_children(runtime: aj
     assert not await runtime.runs.list()
 
 
+@pytest.mark.slow
 async def test_run_that_ignores_cancellation_is_reported_and_erased_later(runtime: aj.Runtime) -> None:
     await (await start.dispatch(email=ADA)).result()
     await until(lambda: called)
@@ -382,6 +387,7 @@ async def test_run_that_ignores_cancellation_is_reported_and_erased_later(runtim
     assert not await runtime.runs.list()
 
 
+@pytest.mark.slow
 async def test_nothing_waits_forever_for_an_erased_run(runtime: aj.Runtime) -> None:
     async with runtime.batch("emails", then=note.envelope(text="then")) as batch:
         subject_run = await batch.dispatch(mail.options(delay=3600).envelope(email=ADA))
@@ -400,6 +406,7 @@ async def test_nothing_waits_forever_for_an_erased_run(runtime: aj.Runtime) -> N
     await until(lambda: called == ["then"])
 
 
+@pytest.mark.slow
 async def test_encrypted_messages_are_searched(make_runtime: MakeRuntime) -> None:
     async with make_runtime(leak_durably, encryption=aj.Keys(aj.Keys.generate())).client() as runtime:
         run = await leak_durably.dispatch()
@@ -415,6 +422,7 @@ async def test_encrypted_messages_are_searched(make_runtime: MakeRuntime) -> Non
             await runtime.privacy.find(WHERE)
 
 
+@pytest.mark.slow
 async def test_parents_of_an_erased_child_neither_hang_nor_keep_its_result(
     make_runtime: MakeRuntime, clock: aj.VirtualClock
 ) -> None:
@@ -433,6 +441,7 @@ async def test_parents_of_an_erased_child_neither_hang_nor_keep_its_result(
         assert "lovelace" not in await dump_tables(runtime)
 
 
+@pytest.mark.slow
 async def test_job_that_erases_does_not_cancel_itself(runtime: aj.Runtime) -> None:
     await mail.options(delay=3600).dispatch(email=ADA)
     run = await forget.dispatch(email=ADA)
@@ -440,6 +449,7 @@ async def test_job_that_erases_does_not_cancel_itself(runtime: aj.Runtime) -> No
     assert not await runtime.runs.list(job="privacy:mail")
 
 
+@pytest.mark.slow
 async def test_erased_text_is_not_in_the_sqlite_files(runtime: aj.Runtime, tmp_path: Path) -> None:
     def is_in_files() -> bool:
         # Use a subprocess, because closing one of these files would drop SQLite's locks.
@@ -456,6 +466,7 @@ async def test_erased_text_is_not_in_the_sqlite_files(runtime: aj.Runtime, tmp_p
     assert not is_in_files()
 
 
+@pytest.mark.slow
 async def test_reports_possible_remnants_in_a_large_file(runtime: aj.Runtime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite, "MAX_REBUILD_BYTES", 0)
     await mail.options(delay=3600).dispatch(email=ADA)
@@ -464,6 +475,7 @@ async def test_reports_possible_remnants_in_a_large_file(runtime: aj.Runtime, mo
     assert (await runtime.privacy.erase(WHERE, confirm=True)).is_erased
 
 
+@pytest.mark.slow
 async def test_reports_an_immutable_audit_log(runtime: aj.Runtime, tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "runs.db", timeout=TIMEOUT_SECONDS)) as connection:
         connection.execute(
@@ -477,6 +489,7 @@ async def test_reports_an_immutable_audit_log(runtime: aj.Runtime, tmp_path: Pat
     assert (await runtime.privacy.find(WHERE)).counts == {"audit entry": 1}
 
 
+@pytest.mark.slow
 async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime) -> None:
     class OnlyAcme:
         def allows(self, access: aj.Access) -> bool:

@@ -151,6 +151,7 @@ class BrokerSuite:
         async with runtime.client():
             yield runtime
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_run_dispatched_by_another_process_is_performed_once(
         self, serve: Open, client: Runtime, seen: Seen
@@ -162,6 +163,7 @@ class BrokerSuite:
         assert {await handle.result(timeout=60) for handle in handles} == {"attempt 1"}
         assert Counter(len(times) for times in seen.starts.values()) == {1: 200}
 
+    @pytest.mark.slow
     async def test_queue_concurrency_is_not_exceeded(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve(concurrency=3)
         hanging = [await client.dispatch(work, Work(hangs=True)) for _ in range(3)]
@@ -173,6 +175,7 @@ class BrokerSuite:
             await handle.result(timeout=60)
         assert seen.max_running == 3
 
+    @pytest.mark.slow
     async def test_dispatch_is_noticed_without_polling(self, serve: Open, client: Runtime, seen: Seen) -> None:
         worker = await serve()
         await (await client.dispatch(work, Work())).result(timeout=60)
@@ -180,6 +183,7 @@ class BrokerSuite:
         for _ in range(10):
             await (await client.dispatch(work, Work())).result(timeout=60)
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_failures_are_retried_no_earlier_than_their_backoff(
         self, serve: Open, client: Runtime, seen: Seen
@@ -197,6 +201,7 @@ class BrokerSuite:
             assert waited >= 0.4
         assert (await client.runs.wait(doomed.id, timeout=60)).state is RunState.DEAD_LETTERED
 
+    @pytest.mark.slow
     async def test_short_delays_do_not_wait_behind_a_long_delay(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         first_delay = 600
@@ -211,6 +216,7 @@ class BrokerSuite:
             assert abs((run.available_at - run.inserted_at).total_seconds() - delay) < 0.001
         assert (await first.run()).state is RunState.SCHEDULED
 
+    @pytest.mark.slow
     async def test_scheduled_run_can_be_moved_earlier_or_later(self, serve: Open, client: Runtime, seen: Seen) -> None:
         async with busy_worker(serve, client, seen):
             sooner = await client.dispatch(work, Work(), delay=600)
@@ -223,6 +229,7 @@ class BrokerSuite:
         await client.runs.reschedule(later.id, datetime.now(UTC))
         assert await later.result(timeout=60) == "attempt 1"
 
+    @pytest.mark.slow
     async def test_run_canceled_while_waiting_never_starts(self, serve: Open, client: Runtime, seen: Seen) -> None:
         async with busy_worker(serve, client, seen):
             handle = await client.dispatch(work, Work(), delay=SOON)
@@ -233,6 +240,7 @@ class BrokerSuite:
         await client.runs.retry(handle.id)
         assert await handle.result(timeout=60) == "attempt 1"
 
+    @pytest.mark.slow
     async def test_run_on_another_worker_is_canceled(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         handle = await client.dispatch(work, Work(hangs=True))
@@ -241,6 +249,7 @@ class BrokerSuite:
         run = await client.runs.wait(handle.id, timeout=60)
         assert (run.state, run.reason) == (RunState.CANCELED, "no longer needed")
 
+    @pytest.mark.slow
     async def test_paused_queue_starts_no_runs_until_resumed(self, serve: Open, client: Runtime, seen: Seen) -> None:
         worker = await serve()
         await client.queues.pause("work", reason="maintenance")
@@ -253,6 +262,7 @@ class BrokerSuite:
         assert [await handle.result(timeout=60) for handle in handles] == ["attempt 1"] * 5
         assert expiring.id not in seen.starts
 
+    @pytest.mark.slow
     async def test_scaling_a_queue_raises_its_concurrency(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve(concurrency=1)
         await client.queues.scale("work", 4)
@@ -267,6 +277,7 @@ class BrokerSuite:
         assert await handle.result(timeout=60) == "attempt 3"
         assert (await handle.run()).failures == 0
 
+    @pytest.mark.slow
     async def test_run_released_at_shutdown_continues_on_another_worker(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
@@ -283,6 +294,7 @@ class BrokerSuite:
             Outcome.SUCCEEDED,
         ]
 
+    @pytest.mark.slow
     async def test_unknown_job_waits_for_a_worker_that_has_it(self, serve: Open, client: Runtime, seen: Seen) -> None:
         older = await serve()
         handle = await client.dispatch(newer, Work())
@@ -295,6 +307,7 @@ class BrokerSuite:
         await serve(jobs=[work, newer])
         assert await handle.result(timeout=60) == "registered"
 
+    @pytest.mark.slow
     async def test_queues_with_the_same_suffix_are_kept_separate(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
@@ -319,6 +332,7 @@ class BrokerSuite:
         assert await handles[0].result(timeout=60) == "attempt 1"
         assert len(seen.starts[handles[0].id]) == 1
 
+    @pytest.mark.slow
     async def test_transactional_dispatch_is_performed_only_after_commit(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
@@ -335,6 +349,7 @@ class BrokerSuite:
         assert await committed.result(timeout=60) == "attempt 1"
         assert rolled_back.id not in seen.starts
 
+    @pytest.mark.slow
     async def test_dead_letters_are_retried_and_finished_runs_replayed(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:

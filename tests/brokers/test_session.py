@@ -301,6 +301,7 @@ async def test_password_appears_in_no_log_line_or_repr(
     assert not [line for line in texts if password in line or "s3cr3t" in line]
 
 
+@pytest.mark.slow
 async def test_reconnects_are_spread_out_across_a_fleet() -> None:
     """Forty processes lose the broker simultaneously, and it returns after five seconds."""
     reconnects: list[float] = []

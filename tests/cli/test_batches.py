@@ -74,6 +74,7 @@ async def sweep() -> tuple[int, int]:
         return await runtime.store.batches.count("acme"), len(await runtime.runs.list())
 
 
+@pytest.mark.slow
 def test_purging_a_tenant_dispatches_no_callback_of_its_oldest_batch(cli: Cli) -> None:
     asyncio.run(create_many_batches())
     assert "0 schedules and 1 batch." in cli("tenants", "purge", "acme", "--dry-run")[2]

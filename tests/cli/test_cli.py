@@ -68,6 +68,7 @@ def test_dispatch_execute_inspect_and_change_runs(shell: Shell, cli: Cli) -> Non
     assert cli("runs", "show", replayed["id"])[0] == 1
 
 
+@pytest.mark.slow
 def test_change_is_reported_in_one_line(cli: Cli) -> None:
     run_id = cli.json("dispatch", "mail:welcome", '{"email": "ada"}')["id"]
     assert cli("runs", "cancel", run_id)[1] == f"Run {run_id} was canceled.\n"
@@ -81,6 +82,7 @@ def test_change_is_reported_in_one_line(cli: Cli) -> None:
     assert cli("runs", "delete", run_id)[1] == f"Deleted run {run_id}.\n"
 
 
+@pytest.mark.slow
 def test_dispatch_from_file_reports_invalid_lines(shell: Shell, cli: Cli) -> None:
     lines = ['{"email": "a"}', "not json", "", '{"email": 1}', '{"email": "b"}', '{"email": "x", "email": "y"}']
     (shell.directory / "emails.jsonl").write_text("\n".join(lines), encoding="utf-8")
@@ -114,6 +116,7 @@ def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
     assert cli.json("runs", "list")["runs"] == []
 
 
+@pytest.mark.slow
 def test_warns_when_it_creates_a_new_store(cli: Cli) -> None:
     assert "Created a new store at sqlite:///" in cli("queues", "pause", "emails")[2]
     assert cli("queues", "pause", "emails")[2] == ""
@@ -151,6 +154,7 @@ def test_shell_completion_suggests_commands(shell: Shell) -> None:
     assert shell(**variables).stdout.split() == ["list", "logs"]
 
 
+@pytest.mark.slow
 def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
     assert cli("db", "check")[0] == 1
     assert cli("db", "upgrade")[:2] == (0, f"sqlite:///{Path.cwd()}/actorjobs.db: schema is up to date ({HEAD})\n")
@@ -339,6 +343,7 @@ def test_subprocesses_of_handlers_exit_with_the_worker(shell: Shell, cli: Cli) -
     assert cli.json("runs", "count")["queued"] == 1
 
 
+@pytest.mark.slow
 def test_sigterm_drains_and_exits_with_0(shell: Shell, cli: Cli) -> None:
     Path("hold").touch()
     worker, run_id = start_worker_with_run(shell, cli, "test:sleep", 0)

@@ -149,6 +149,7 @@ def test_startup_errors_are_reported_and_other_jobs_still_run(shell: Shell, cli:
 # --- tail ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_tail_shows_changes_from_other_processes(shell: Shell, cli: Cli) -> None:
     dispatch_mail(cli)
     tail = shell.start("runs", "tail", "--json", "--limit", "3", "--since", "1h")
@@ -199,6 +200,7 @@ def test_tail_exits_cleanly_on_repeated_interrupts(shell: Shell, cli: Cli, gap: 
 # --- bulk ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_filters_select_runs_instead_of_an_id(cli: Cli) -> None:
     ids = [dispatch_mail(cli) for _ in range(3)]
     other = dispatch_mail(cli, "--tenant", "acme")
@@ -221,6 +223,7 @@ def test_filters_select_runs_instead_of_an_id(cli: Cli) -> None:
     assert (status, "0 runs matched" in output) == (0, True)
 
 
+@pytest.mark.slow
 def test_run_can_be_identified_by_its_id_suffix(cli: Cli) -> None:
     run_id = dispatch_mail(cli)
     suffix = run_id[-12:]
@@ -235,6 +238,7 @@ def test_run_can_be_identified_by_its_id_suffix(cli: Cli) -> None:
     assert cli("runs", "show", suffix)[0] == 1
 
 
+@pytest.mark.slow
 def test_reschedules_the_runs_of_one_customer_to_now(cli: Cli) -> None:
     ada = dispatch_mail(cli, "--delay", "3600")
     dispatch_mail(cli, "--delay", "3600", payload='{"email": "bob"}')
@@ -248,6 +252,7 @@ def test_reschedules_the_runs_of_one_customer_to_now(cli: Cli) -> None:
         assert "Specify either --now or --at, such as --at 5m." in cli("runs", "reschedule", ada, *when)[2]
 
 
+@pytest.mark.slow
 def test_all_and_limit_options_select_runs(cli: Cli) -> None:
     ids = [dispatch_mail(cli) for _ in range(4)]
     assert cli.json("runs", "cancel", "--all", "--dry-run", "--limit", "3")["matched"] == 3
@@ -259,6 +264,7 @@ def test_all_and_limit_options_select_runs(cli: Cli) -> None:
     assert cli.json("runs", "count")["queued"] == 4
 
 
+@pytest.mark.slow
 def test_all_option_prompts_for_confirmation(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(3):
         dispatch_mail(cli)
@@ -269,6 +275,7 @@ def test_all_option_prompts_for_confirmation(cli: Cli, monkeypatch: pytest.Monke
     assert cli.json("runs", "count")["queued"] == 1
 
 
+@pytest.mark.slow
 def test_bulk_action_prompts_on_a_terminal(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     dispatch_mail(cli)
     for reply, remaining in (("n", 1), ("y", 0)):
@@ -348,6 +355,7 @@ def test_doctor_finds_no_errors_in_a_healthy_store(cli: Cli) -> None:
     assert (status, "Start a worker with `actorjobs worker APP`" in output) == (0, True)
 
 
+@pytest.mark.slow
 def test_doctor_reports_a_queue_without_workers(cli: Cli) -> None:
     dispatch_mail(cli)
     [queue] = findings(cli, status=1)["queue emails"]
@@ -360,6 +368,7 @@ def test_doctor_reports_a_queue_without_workers(cli: Cli) -> None:
     assert (queue["level"], "paused because: down" in queue["advice"]) == ("warning", True)
 
 
+@pytest.mark.slow
 def test_dead_letters_are_grouped_by_error(shell: Shell, cli: Cli) -> None:
     dispatch_mail(cli, payload='{"email": "bad"}')
     wait_for(lambda: cli.json("runs", "count")["dead_lettered"] or shell("worker", "--burst").returncode)
@@ -418,6 +427,7 @@ def suspended_run_id(shell: Shell, cli: Cli) -> str:
     return run_id
 
 
+@pytest.mark.slow
 def test_suspended_run_is_shown_as_waiting_for_its_message(cli: Cli, suspended_run_id: str) -> None:
     explanation = cli("runs", "explain", suspended_run_id)[1]
     details = cli("runs", "show", suspended_run_id)[1]
@@ -430,6 +440,7 @@ def test_suspended_run_is_shown_as_waiting_for_its_message(cli: Cli, suspended_r
         assert "snoozed" not in output.lower()
 
 
+@pytest.mark.slow
 def test_resumption_is_not_shown_as_a_second_attempt(shell: Shell, cli: Cli, suspended_run_id: str) -> None:
     assert cli("runs", "send", suspended_run_id, "decision", "true")[0] == 0
     assert shell("worker", "--burst").returncode == 0

@@ -96,6 +96,7 @@ def test_show_prints_redacted_steps_and_messages(cli: Cli, run_id: str) -> None:
         assert secret not in text + str(shown)
 
 
+@pytest.mark.slow
 def test_show_redacts_the_secret_of_a_message_from_the_result(cli: Cli, run_id: str) -> None:
     cli("runs", "send", run_id, "approval", '{"amount": 5, "signature": "signed-by-ada"}')
     shop = importlib.import_module("shop")
@@ -108,6 +109,7 @@ def test_show_redacts_the_secret_of_a_message_from_the_result(cli: Cli, run_id: 
     assert cli.json("runs", "show", run_id)["run"]["result"] == REDACTED
 
 
+@pytest.mark.slow
 def test_send_is_idempotent_and_validates_its_arguments(cli: Cli, run_id: str) -> None:
     for _ in range(2):
         assert cli("runs", "send", run_id, "note", '{"amount": 5}', "--key", "one")[0] == 0
@@ -116,6 +118,7 @@ def test_send_is_idempotent_and_validates_its_arguments(cli: Cli, run_id: str) -
     assert cli("runs", "send", "nonsense", "approval")[0] == 1
 
 
+@pytest.mark.slow
 def test_show_omits_successful_steps_first(cli: Cli, run_id: str) -> None:
     shown = cli.json("runs", "show", run_id, "--limit", "3")
     assert [step["name"] for step in shown["steps"]] == ["charge", "pack", "wait_for(approval)"]
@@ -134,6 +137,7 @@ def test_send_addresses_a_run_by_its_key(cli: Cli, run_id: str) -> None:
     assert len(cli.json("runs", "show", run_id)["messages"]) == 1
 
 
+@pytest.mark.slow
 def test_cancel_lets_a_run_compensate_unless_forced(cli: Cli, run_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
     assert "will compensate" in cli("runs", "cancel", "--all")[2]
@@ -145,6 +149,7 @@ def test_cancel_lets_a_run_compensate_unless_forced(cli: Cli, run_id: str, monke
     assert cli.json("runs", "count")["canceled"] == 2
 
 
+@pytest.mark.slow
 def test_purge_keeps_half_finished_runs_without_the_flag(cli: Cli, run_id: str) -> None:
     status, _, errors = cli("queues", "purge", "orders", "--yes")
     assert (status, "has 1 half-finished durable run." in errors) == (0, True)
@@ -152,6 +157,7 @@ def test_purge_keeps_half_finished_runs_without_the_flag(cli: Cli, run_id: str) 
     assert cli.json("queues", "purge", "orders", "--yes", "--include-half-finished")["done"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "remaining"), [("n", 1), ("y", 0)])
 @pytest.mark.usefixtures("run_id")
 def test_purge_asks_about_half_finished_runs(

@@ -55,6 +55,7 @@ def run_pytest(directory: Path) -> None:
     run_tool(directory, "pytest", "-q", "-p", "no:cacheprovider", "-o", "asyncio_default_fixture_loop_scope=function")
 
 
+@pytest.mark.slow
 def test_generated_job_passes_its_tests_and_runs(shell: Shell, cli: Cli, listing: Listing) -> None:
     status, output, errors = cli("make", "job", "reports:generate", "--queue", "reports")
     assert status == 0, errors
@@ -268,7 +269,7 @@ def test_rejects_a_symlink_that_leaves_the_project(
         (("reports:generate", "--dir", "actorjobs"), "would shadow"),
         (("reports:generate", "--dir", "shop/jobs"), "would shadow shop.py"),
         (("reports:generate", "--dir", "x" * 300), "Cannot write"),
-        (("reports:generate", "--dir", "x/" * 3000), "Cannot write"),
+        pytest.param(("reports:generate", "--dir", "x/" * 3000), "Cannot write", marks=pytest.mark.slow),
     ],
 )
 def test_invalid_input_is_reported_in_one_line_and_writes_nothing(

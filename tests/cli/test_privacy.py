@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 import actorjobs as aj
 from tests.cli.conftest import Cli
 
@@ -29,6 +31,7 @@ def test_finds_and_exports_a_data_subject_and_erases_only_with_yes(cli: Cli) -> 
 async def approve(ctx: aj.DurableContext) -> None: ...
 
 
+@pytest.mark.slow
 def test_tenant_export_and_purge_cover_messages_without_a_run(cli: Cli) -> None:
     async def send() -> None:
         async with aj.Runtime(jobs=[approve]).client() as runtime:

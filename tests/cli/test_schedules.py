@@ -7,6 +7,7 @@ import pytest
 from tests.cli.conftest import Cli, Shell
 
 
+@pytest.mark.slow
 def test_next_needs_neither_store_nor_application(shell: Shell) -> None:
     expression = ["schedules", "next", "30 2 * * *", "--tz", "Europe/Berlin", "--from", "2027-03-27T12:00Z"]
     result = shell(
@@ -31,6 +32,7 @@ runtime = aj.Runtime(
 """
 
 
+@pytest.mark.slow
 def test_list_run_pause_and_resume(shell: Shell, cli: Cli) -> None:
     with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
         app.write(SCHEDULED)

@@ -34,6 +34,7 @@ def test_jobs_are_listed_without_a_store(shell: Shell, cli: Cli) -> None:
     assert not list(shell.directory.glob("*.db"))
 
 
+@pytest.mark.slow
 def test_wait_times_out_without_canceling_the_run(cli: Cli) -> None:
     status, output, errors = cli("dispatch", "mail:welcome", '{"email": "a"}', "--wait", "--timeout", "0", "--json")
     assert (status, json.loads(errors)["error"]["type"]) == (1, "ResultTimeout")
@@ -94,6 +95,7 @@ def test_time_limit_stops_a_burst_gracefully(shell: Shell, cli: Cli, processes: 
     assert (run["state"], run["failures"], run["lost_attempts"]) == ("queued", 0, 0)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("command", "kind", "status"),
     [
@@ -131,6 +133,7 @@ def test_errors_while_loading_are_json(shell: Shell, cli: Cli, code: str, kind: 
     assert (json_status, error["type"], "DATABASE_URL" in error["message"]) == (status, kind, True)
 
 
+@pytest.mark.slow
 def test_unanswered_prompt_is_a_json_error(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     class ClosedTerminal(io.StringIO):
         def isatty(self) -> bool:

@@ -86,6 +86,7 @@ READ_ONLY = [
 ]
 
 
+@pytest.mark.slow
 def test_read_only_commands_create_no_files(cli: Cli, shell: Shell) -> None:
     for command in READ_ONLY:
         status, _, errors = cli(*command.split())
@@ -95,6 +96,7 @@ def test_read_only_commands_create_no_files(cli: Cli, shell: Shell) -> None:
     assert database_files(shell) == []
 
 
+@pytest.mark.slow
 def test_read_only_commands_leave_no_side_files(cli: Cli, shell: Shell, runs_url: str) -> None:
     for command in (*READ_ONLY, "db current", "doctor", "check"):
         if command not in ("runs tail", "tenants export acme"):  # One never ends, and one writes an audit entry.

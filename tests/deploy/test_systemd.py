@@ -153,6 +153,7 @@ def notifications(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[No
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="systemd requires Linux")]
 
 
+@pytest.mark.slow
 async def test_worker_sends_ready_watchdog_and_stopping(notifications: NotifySocket, tmp_path: Path) -> None:
     async with service(tmp_path, notifications) as process:
         ready_at = await notifications.until("READY=1")

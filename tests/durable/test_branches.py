@@ -44,6 +44,7 @@ async def test_branches_continue_while_another_sleeps(every_url: str) -> None:
     assert finished.outcomes == ["suspended", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_sleeping_branches_keep_their_own_entries(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def remind(to: str, delay: float) -> None:
@@ -66,6 +67,7 @@ async def test_failed_step_does_not_cut_off_or_repeat_a_concurrent_step(every_ur
     assert (finished.run.result, done) == (["charge", "mail"], ["mail", "charge", "mail", "mail"])
 
 
+@pytest.mark.slow
 async def test_timers_fire_while_another_branch_is_working(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def retries() -> None:
@@ -78,6 +80,7 @@ async def test_timers_fire_while_another_branch_is_working(sqlite_url: str) -> N
     assert (finished.outcomes, done) == (["succeeded"], ["mail", "mail", "export"])
 
 
+@pytest.mark.slow
 async def test_all_branches_finish_before_the_first_error_in_argument_order_is_raised(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def later(name: str, delay: float, error: Exception | None) -> None:
@@ -118,6 +121,7 @@ async def test_retry_reopens_the_failed_step_of_every_branch(every_url: str) -> 
         assert ((await handle.run()).state, "".join(done)) == ("succeeded", "abcab")
 
 
+@pytest.mark.slow
 async def test_sleep_name_can_be_repeated_in_consecutive_gathers(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> list[Any]:
         for _ in range(2):
@@ -129,6 +133,7 @@ async def test_sleep_name_can_be_repeated_in_consecutive_gathers(sqlite_url: str
     assert (finished.run.result, finished.run.attempt, len(finished.steps)) == ([], 6, 5)
 
 
+@pytest.mark.slow
 async def test_asyncio_concurrency_is_allowed_inside_a_step(sqlite_url: str) -> None:
     async def fan_out() -> None:
         with suppress(TimeoutError):
@@ -145,6 +150,7 @@ async def test_asyncio_concurrency_is_allowed_inside_a_step(sqlite_url: str) -> 
     assert ((await run_to_completion(sqlite_url, handler, note)).run.state, sorted(done)) == ("succeeded", ["a", "b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer_after", "reminders"), [(2.5, 3), (10, 4)])
 async def test_loop_reminds_until_a_message_arrives(sqlite_url: str, answer_after: float, reminders: int) -> None:
     @aj.job("durable:job")
@@ -163,6 +169,7 @@ async def test_loop_reminds_until_a_message_arrives(sqlite_url: str, answer_afte
         assert ((await handle.run()).state, len(done)) == ("succeeded", reminders)
 
 
+@pytest.mark.slow
 async def test_loop_polls_for_a_stop_message_without_suspending(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for number in range(10):
@@ -199,6 +206,7 @@ async def run_agent(call: Callable[[str], Awaitable[Any]], *turns: list[str]) ->
     return results
 
 
+@pytest.mark.slow
 async def test_library_runs_steps_and_waits_in_its_own_tasks(every_url: str) -> None:
     @aj.job("durable:job", retry=aj.Retry(2, aj.Fixed(10)))
     async def job(ctx: aj.DurableContext) -> list[Any]:

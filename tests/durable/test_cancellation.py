@@ -35,6 +35,7 @@ async def cancel_after(seconds: float, url: str, handler: Any, **options: Any) -
         return await report(handle.id)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("operation", ["sleep", "short sleep", "message", "run", "backoff", "snooze"])
 async def test_cancellation_ends_the_current_wait_and_compensation_is_durable(every_url: str, operation: str) -> None:
     def fail(error: Exception) -> None:
@@ -64,6 +65,7 @@ async def test_cancellation_ends_the_current_wait_and_compensation_is_durable(ev
     assert finished.outcomes[-3:] == ["failed", "suspended", "canceled"]
 
 
+@pytest.mark.slow
 async def test_running_step_finishes_before_the_cancellation_is_raised(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("create", do_slowly, "create", 5)
@@ -93,6 +95,7 @@ async def test_except_exception_does_not_catch_a_cancellation(sqlite_url: str) -
     assert ((await cancel_after(60, sqlite_url, handler)).run.state, done) == ("canceled", [])
 
 
+@pytest.mark.slow
 async def test_handler_can_handle_a_cancellation_and_succeed(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         with suppress(aj.RunCanceled):
@@ -104,6 +107,7 @@ async def test_handler_can_handle_a_cancellation_and_succeed(sqlite_url: str) ->
     assert (finished.run.state, finished.run.result) == ("succeeded", "summary")
 
 
+@pytest.mark.slow
 async def test_failed_compensation_dead_letters_the_run_and_retry_finishes_it(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -125,6 +129,7 @@ async def test_failed_compensation_dead_letters_the_run_and_retry_finishes_it(ev
         assert ((await handle.run()).state, done) == ("canceled", ["refund"] * 4)
 
 
+@pytest.mark.slow
 async def test_every_branch_and_then_the_parent_compensates_once(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def book(name: str, seconds: float) -> None:
@@ -147,6 +152,7 @@ async def test_every_branch_and_then_the_parent_compensates_once(every_url: str)
     assert done == ["optional", "book car", "book hotel", "undo car", "undo hotel", "notify"]
 
 
+@pytest.mark.slow
 async def test_second_cancellation_does_not_interrupt_compensation_unless_forced(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -178,6 +184,7 @@ async def test_run_that_has_not_started_is_canceled_immediately(sqlite_url: str)
     assert done == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_resumed_run_finishes_the_sleep_that_was_canceled(every_url: str, how: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -215,6 +222,7 @@ async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -
 # Deadlines
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("operation", ["sleep", "message", "steps"])
 async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, operation: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -95,6 +95,7 @@ async def advance_days(clock: aj.VirtualClock, count: int) -> None:
 # --- waiting for a run ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("ending", "expected"),
     [
@@ -127,6 +128,7 @@ async def test_parent_waits_without_a_slot(every_url: str, clock: aj.VirtualCloc
         assert (await run.run()).result == expected
 
 
+@pytest.mark.slow
 async def test_parent_follows_its_child_to_the_replay(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> None:
         done.append(f"got {await ctx.wait_for(child, timeout=60)}")
@@ -157,6 +159,7 @@ async def test_parent_recovers_with_its_child(runtime: aj.Runtime, clock: aj.Vir
     assert ((await run.run()).result, done) == ("child", ["child"])
 
 
+@pytest.mark.slow
 async def test_caught_child_failure_is_unchanged_on_resume(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> str:
         try:
@@ -172,6 +175,7 @@ async def test_caught_child_failure_is_unchanged_on_resume(runtime: aj.Runtime, 
     assert ((await run.run()).result, done) == ("dead_lettered", ["child"])
 
 
+@pytest.mark.slow
 async def test_child_that_finishes_after_the_deadline_is_too_late(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> str:
         child = await ctx.dispatch("child", work.options(delay=120), "child")
@@ -185,6 +189,7 @@ async def test_child_that_finishes_after_the_deadline_is_too_late(runtime: aj.Ru
     assert ((await run.run()).result, done) == ("timed out", ["child"])
 
 
+@pytest.mark.slow
 async def test_wake_up_does_not_query_each_unfinished_child(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> list[str]:
         children = [await ctx.dispatch(str(n), work.options(delay=3600 if n else 60), str(n)) for n in range(size)]
@@ -218,6 +223,7 @@ async def test_two_branches_can_wait_for_one_unique_run(every_url: str, clock: a
         assert ((await run.run()).result, sorted(done)) == ([1, 2, 1], ["1", "2"])
 
 
+@pytest.mark.slow
 async def test_child_can_replace_a_waiting_duplicate(sqlite_url: str, clock: aj.VirtualClock) -> None:
     latest = work.options(delay=60, unique=aj.Unique(["bad"], on_conflict="replace"))
 
@@ -234,6 +240,7 @@ async def test_child_can_replace_a_waiting_duplicate(sqlite_url: str, clock: aj.
         assert ((await run.run()).result, done) == ("second", ["second"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("winner", ["withdrawn", "fast"])
 async def test_wait_any_races_runs_and_messages(runtime: aj.Runtime, clock: aj.VirtualClock, winner: str) -> None:
     async def parent(ctx: aj.DurableContext) -> list[Any]:
@@ -250,6 +257,7 @@ async def test_wait_any_races_runs_and_messages(runtime: aj.Runtime, clock: aj.V
     assert (await run.run()).result == [winner == "fast", winner, "slow"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["large", "deep"])
 async def test_parent_receives_any_result_that_its_child_may_return(
     every_url: str, clock: aj.VirtualClock, shape: str
@@ -297,6 +305,7 @@ async def test_inline_parent_receives_the_result_of_its_child() -> None:
         assert await (await handle.dispatch()).result() == "child"
 
 
+@pytest.mark.slow
 async def test_explain_names_dead_letter_that_blocks_awaited_run(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> None:
         await ctx.wait_for(last)
@@ -309,6 +318,7 @@ async def test_explain_names_dead_letter_that_blocks_awaited_run(runtime: aj.Run
     assert f"blocked by {first.id}, which has failed" in " ".join((await runtime.runs.explain(run.id)).reasons)
 
 
+@pytest.mark.slow
 async def test_waiting_for_batch_suggests_after_option(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> str:
         with pytest.raises(aj.InvalidOption, match="a run with after=batch"):
@@ -343,6 +353,7 @@ async def test_policy_applies_to_awaited_runs(sqlite_url: str, clock: aj.Virtual
 # --- missed wake-ups --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_sweep_keeps_the_wake_ups_of_another_namespace(
     runtime: aj.Runtime, every_url: str, clock: aj.VirtualClock
 ) -> None:
@@ -404,6 +415,7 @@ async def test_locked_parent_is_woken_later_and_delays_no_other(any_url: str, cl
 # --- retention --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_children_of_sleeping_handler_are_retained(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def fill() -> None:
         async with runtime.batch("B", then=work.envelope("then")) as batch:
@@ -424,6 +436,7 @@ async def test_children_of_sleeping_handler_are_retained(runtime: aj.Runtime, cl
     assert ((await runtime.runs.list()).runs, await runtime.batches.list()) == ([], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_batch", [False, True], ids=["alone", "in a batch"])
 async def test_awaited_run_is_retained_until_the_waiter_succeeds(
     runtime: aj.Runtime, clock: aj.VirtualClock, in_batch: bool
@@ -450,6 +463,7 @@ async def test_awaited_run_is_retained_until_the_waiter_succeeds(
     assert ((await run.run()).result, (await runtime.runs.list(job=work.name)).runs) == ("awaited", [])
 
 
+@pytest.mark.slow
 async def test_deleted_result_is_refused_on_resume(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> str:
         result = await ctx.wait_for(await ctx.dispatch("child", work, "child"))
@@ -467,6 +481,7 @@ async def test_deleted_result_is_refused_on_resume(runtime: aj.Runtime, clock: a
     assert ((await run.run()).result, done) == ("child", ["child", "child"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_from_step_repeats_only_later_dispatches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def parent(ctx: aj.DurableContext) -> list[str]:
@@ -485,6 +500,7 @@ async def test_from_step_repeats_only_later_dispatches(runtime: aj.Runtime, cloc
 # --- cancellation -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_children_outlive_a_canceled_parent(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     root = await tree.dispatch(1)
     await clock.advance(60)
@@ -493,6 +509,7 @@ async def test_children_outlive_a_canceled_parent(runtime: aj.Runtime, clock: aj
     assert ((await root.run()).state, done) == ("canceled", ["undo 1", "leaf"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("force", "undone"), [(False, ["undo 0", "undo 1", "undo 2"]), (True, [])])
 async def test_cancel_with_children_reaches_every_descendant(
     runtime: aj.Runtime, clock: aj.VirtualClock, force: bool, undone: list[str]
@@ -506,6 +523,7 @@ async def test_cancel_with_children_reaches_every_descendant(
     assert [run.reason for run in await runtime.runs.list(state="canceled")] == ["withdrawn"] * 4
 
 
+@pytest.mark.slow
 async def test_cancel_with_children_passes_through_finished_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     root = await tree.dispatch(1)
     await clock.advance(60)

@@ -30,6 +30,7 @@ async def test_identical_dispatches_after_a_checkpoint_are_not_dropped(sqlite_ur
     assert done == ["page"] * 3
 
 
+@pytest.mark.slow
 async def test_cancellation_does_not_skip_the_compensation_for_a_failure(sqlite_url: str) -> None:
     async def ship() -> None:
         await do_slowly("ship", 5)
@@ -58,6 +59,7 @@ async def test_shielded_step_runs_before_the_cancellation_is_raised(sqlite_url: 
     assert (finished.run.state, done) == ("canceled", ["use", "delete"])
 
 
+@pytest.mark.slow
 async def test_handled_cancel_of_a_step_does_not_hide_a_cancellation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.RunCanceled):
@@ -79,6 +81,7 @@ async def test_no_step_starts_after_a_cancellation_in_the_backoff_of_the_run(eve
     assert (finished.run.state, "charge" in done) == ("canceled", False)
 
 
+@pytest.mark.slow
 async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -121,6 +124,7 @@ def sleep_that_is_not_awaited(ctx: aj.DurableContext) -> None:
     _ = ctx.sleep("trial", DAY)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "handler", [timeout_around_a_suspension, session_without_a_connection, sleep_that_is_not_awaited]
 )
@@ -130,6 +134,7 @@ async def test_form_that_would_be_ignored_is_refused(sqlite_url: str, handler: o
     assert (finished.error.name, done) == ("NotDurable", [])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("is_last", [False, True])
 @pytest.mark.parametrize("operation", ["step", "sleep", "wait", "dispatch", "gather"])
@@ -163,6 +168,7 @@ async def test_operation_that_an_error_has_discarded_does_not_prevent_compensati
     assert (finished.error.name, done) == ("InvalidOption", ["refund"])
 
 
+@pytest.mark.slow
 async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:

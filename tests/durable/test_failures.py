@@ -69,6 +69,7 @@ async def test_uncaught_failure_dead_letters_the_run_with_the_original_traceback
     assert "in do_sync" in finished.error.stack
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("error", "retry", "tries"),
     [
@@ -93,6 +94,7 @@ async def test_retry_policy_decides_when_a_failure_is_final(
     assert (await run_to_completion(sqlite_url, handler, retry=retry)).run.result == len(done) == tries
 
 
+@pytest.mark.slow
 async def test_dispatch_from_a_failing_step_does_not_reset_its_tries(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def ship() -> None:
@@ -139,6 +141,7 @@ async def test_compensated_error_between_steps_is_not_retried(sqlite_url: str) -
 # Caught failures
 
 
+@pytest.mark.slow
 async def test_fallback_does_not_retry_the_failed_step_on_resume(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -179,6 +182,7 @@ async def test_caught_failure_is_the_same_in_every_attempt(every_url: str) -> No
     assert seen["subprocess"][0][1] == str(errors["subprocess"])
 
 
+@pytest.mark.slow
 async def test_rejected_dispatch_is_recorded_and_not_retried(sqlite_url: str) -> None:
     @aj.job("durable:sync", unique=aj.Unique(("customer",), on_conflict="raise"))
     async def sync(customer: int) -> None:
@@ -207,6 +211,7 @@ class Card(BaseModel):
     pin: str = Field("pin-4711", repr=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["in a step", "between steps"])
 async def test_errors_do_not_show_the_secrets_of_steps(sqlite_url: str, where: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -222,6 +227,7 @@ async def test_errors_do_not_show_the_secrets_of_steps(sqlite_url: str, where: s
 # Timeouts
 
 
+@pytest.mark.slow
 async def test_timeout_applies_to_each_try(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for name in "abc":
@@ -232,6 +238,7 @@ async def test_timeout_applies_to_each_try(sqlite_url: str) -> None:
     assert (finished.outcomes, "".join(done), finished.run.failures) == (["timed_out", "succeeded"], "abcdd", 0)
 
 
+@pytest.mark.slow
 async def test_step_timeout_can_exceed_the_timeout_of_the_job(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.options(timeout=20).step("export", do_slowly, "export", 10)
@@ -239,6 +246,7 @@ async def test_step_timeout_can_exceed_the_timeout_of_the_job(sqlite_url: str) -
     assert (await run_to_completion(sqlite_url, handler, timeout=1)).outcomes == ["succeeded"]
 
 
+@pytest.mark.slow
 async def test_timed_out_step_takes_no_time_on_resume(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> int:
         timeouts = 0
@@ -267,6 +275,7 @@ async def test_timeout_applies_to_code_between_steps(sqlite_url: str) -> None:
     assert done == ["charge", "between steps", "between steps", "release in attempt 2"]
 
 
+@pytest.mark.slow
 async def test_step_that_ignores_its_timeout_ends_the_attempt(sqlite_url: str) -> None:
     async def stubborn() -> None:
         with suppress(asyncio.CancelledError):
@@ -283,6 +292,7 @@ async def test_step_that_ignores_its_timeout_ends_the_attempt(sqlite_url: str) -
 # Retrying and replaying runs
 
 
+@pytest.mark.slow
 async def test_retry_gives_the_failed_step_all_of_its_tries(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.StepFailed):
@@ -301,6 +311,7 @@ async def test_retry_gives_the_failed_step_all_of_its_tries(every_url: str) -> N
         assert ((await handle.run()).state, done) == ("succeeded", ["optional", "charge", *["ship"] * 6])
 
 
+@pytest.mark.slow
 async def test_retry_after_a_compensation_needs_from_step(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -320,6 +331,7 @@ async def test_retry_after_a_compensation_needs_from_step(every_url: str) -> Non
             assert ((await handle.run()).state, done.count("ship"), done.count("alert")) == (state, tries, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 @pytest.mark.parametrize(
     ("from_step", "repeated"),
@@ -364,6 +376,7 @@ async def test_from_step_keeps_the_steps_of_other_branches(sqlite_url: str) -> N
     assert done == ["first", "second", "last", "first", "last"]
 
 
+@pytest.mark.slow
 async def test_idempotency_key_stays_with_a_dead_letter_that_has_a_journal(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", do, "charge")

@@ -28,6 +28,7 @@ from tests.durable.effects import (
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
+@pytest.mark.slow
 async def test_suspension_skips_except_blocks_and_the_steps_in_finally(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -42,6 +43,7 @@ async def test_suspension_skips_except_blocks_and_the_steps_in_finally(sqlite_ur
     assert (finished.run.state, done) == ("succeeded", ["finally suspended", "finally None", "delete"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaction", ["step", "dispatch", "return", "raise"])
 async def test_handler_cannot_react_to_a_suspension(sqlite_url: str, reaction: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
@@ -84,6 +86,7 @@ async def test_shutdown_repeats_only_the_step_that_it_cut_off(every_url: str) ->
     assert (done, keys) == (["create", "use", "use", "delete"], [keys[0]] * 2)
 
 
+@pytest.mark.slow
 async def test_first_step_that_was_cut_off_is_finished_and_compensated(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", hang_once, "charge")
@@ -104,6 +107,7 @@ async def test_first_step_that_was_cut_off_is_finished_and_compensated(every_url
     assert done == ["charge", "charge", "refund"]
 
 
+@pytest.mark.slow
 async def test_error_of_a_step_that_was_cut_off_is_not_recorded(sqlite_url: str) -> None:
     async def upload() -> None:
         try:
@@ -124,6 +128,7 @@ async def test_error_of_a_step_that_was_cut_off_is_not_recorded(sqlite_url: str)
     assert (finished.outcomes, finished.steps["upload"].failures) == (["interrupted", "succeeded"], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("branches", ["a", "ab"], ids=["one branch", "two branches"])
 async def test_draining_finishes_running_steps_and_starts_no_more(every_url: str, branches: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -148,6 +153,7 @@ async def test_draining_finishes_running_steps_and_starts_no_more(every_url: str
     assert sorted(done) == [f"{name}{number}" for name in branches for number in (1, 2)]
 
 
+@pytest.mark.slow
 async def test_draining_suspends_a_run_in_a_short_sleep(sqlite_url: str, clock: aj.VirtualClock) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", 1)
@@ -218,6 +224,7 @@ async def test_forced_cancellation_does_not_wake_a_sleeping_run(every_url: str) 
         assert ((await handle.run()).attempt, done) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cut off", "drained"])
 async def test_cancellation_after_a_shutdown_finishes_only_a_step_that_was_cut_off(every_url: str, how: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -127,6 +127,7 @@ async def test_message_wakes_only_a_run_that_waits_for_its_name(runtime: aj.Runt
     assert (await run.run()).result == [7]
 
 
+@pytest.mark.slow
 async def test_message_after_deadline_goes_to_next_wait(every_url: str, clock: aj.VirtualClock) -> None:
     async with aj.Runtime(store=every_url, jobs=JOBS, clock=clock):
         on_time, late = [await collect.dispatch(2) for _ in range(2)]
@@ -158,6 +159,7 @@ async def test_short_wait_receives_local_message_immediately(runtime: aj.Runtime
     assert (await run.run()).attempt == 1
 
 
+@pytest.mark.slow
 async def test_concurrent_waits_each_receive_their_own_message(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("messages:together")
     async def together(ctx: aj.DurableContext) -> list[int]:
@@ -189,6 +191,7 @@ async def test_wait_any_records_the_first_message(runtime: aj.Runtime, clock: aj
     assert (await run.run()).result == [["yes", 1], 2]
 
 
+@pytest.mark.slow
 async def test_wait_any_stays_timed_out_after_resume(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await vote.dispatch()
     await clock.advance(hours=2)
@@ -197,6 +200,7 @@ async def test_wait_any_stays_timed_out_after_resume(runtime: aj.Runtime, clock:
     assert (await run.run()).result == [None, 2]
 
 
+@pytest.mark.slow
 async def test_wake_up_costs_a_constant_number_of_queries(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     counts: list[int] = []
     for earlier in (2, 40):
@@ -228,6 +232,7 @@ async def test_message_of_wrong_type_is_rejected(runtime: aj.Runtime, clock: aj.
     assert await inbox(runtime, run.id) == [("ten", "rejected"), (10, "received")]
 
 
+@pytest.mark.slow
 async def test_rejected_message_keeps_deadline_and_later_messages(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.options(delay=1).dispatch(2)
     for value in ("ten", 10):
@@ -238,6 +243,7 @@ async def test_rejected_message_keeps_deadline_and_later_messages(runtime: aj.Ru
     assert (await run.run()).result == [10, None]
 
 
+@pytest.mark.slow
 async def test_declared_messages_are_checked_when_sent(sqlite_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("messages:plain")
     async def plain() -> None: ...
@@ -285,6 +291,7 @@ async def test_rejects_invalid_send_arguments(sqlite_url: str) -> None:
 # --- addressing by key ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_messages_can_precede_their_run(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     address = collect.key("order-7")
     await runtime.runs.send(address, "m", 1, key="first")
@@ -300,6 +307,7 @@ async def test_messages_can_precede_their_run(runtime: aj.Runtime, clock: aj.Vir
     assert (await run.run()).result == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 async def test_early_message_wins_over_later_duplicate(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await runtime.runs.send(collect.key("k"), "m", 1, key="first")
     await runtime.runs.send(collect.key("k"), "m", 2)
@@ -309,6 +317,7 @@ async def test_early_message_wins_over_later_duplicate(runtime: aj.Runtime, cloc
     assert (await run.run()).result == [1, 2, None]
 
 
+@pytest.mark.slow
 async def test_early_message_expires_unless_it_has_a_run(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     for key in ("in time", "too late"):
         await runtime.runs.send(collect.key(key), "m", 1, expires_in=timedelta(hours=1))
@@ -322,6 +331,7 @@ async def test_early_message_expires_unless_it_has_a_run(runtime: aj.Runtime, cl
     assert await count_stored(runtime) == 0
 
 
+@pytest.mark.slow
 async def test_key_is_scoped_to_job_tenant_and_namespace(
     runtime: aj.Runtime, every_url: str, clock: aj.VirtualClock
 ) -> None:
@@ -346,6 +356,7 @@ async def test_key_is_scoped_to_job_tenant_and_namespace(
     assert (await run.run()).result == [1, 2, None]
 
 
+@pytest.mark.slow
 async def test_sweep_delivers_message_that_missed_its_run(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.options(idempotency_key="k").dispatch(1, None)
     await runtime.runs.send(collect.key("other"), "m", 1)
@@ -367,6 +378,7 @@ async def test_early_message_reaches_run_that_started_before_the_commit(any_url:
         assert (await run.run()).result == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_message_from_a_repeated_step_is_sent_once(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("messages:notify", retry=aj.Retry(2, aj.Fixed(10)))
@@ -387,6 +399,7 @@ async def test_message_from_a_repeated_step_is_sent_once(every_url: str, clock: 
         assert {message.sender for message in await runtime.runs.messages(run.id)} == {f"run {sender.id}"}
 
 
+@pytest.mark.slow
 async def test_policy_applies_to_messages_by_id_and_by_key(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class OnlyAcmeReceives:
         def allows(self, access: aj.Access) -> bool:
@@ -408,6 +421,7 @@ async def test_policy_applies_to_messages_by_id_and_by_key(sqlite_url: str, cloc
 # --- dead letters, retries, and replays -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_dead_letter_keeps_its_key_and_messages_for_a_retry(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     outages.add("ship")
     run = await order.options(idempotency_key="k").dispatch()
@@ -438,6 +452,7 @@ async def test_messages_follow_a_replay(runtime: aj.Runtime, clock: aj.VirtualCl
     assert ((await replay.run()).result, await inbox(runtime, run.id)) == ([1, 2], [])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("how", ["retry", "replay"])
 @pytest.mark.parametrize(
     ("from_step", "repeated"), [("reserve", ["reserve", "ship"]), ("wait_for(m)", ["ship"]), ("ship", ["ship"])]
@@ -461,6 +476,7 @@ async def test_from_step_delivers_received_messages_again(
 # --- transactions -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_message_is_sent_only_if_transaction_commits(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.dispatch(2)
     await clock.advance(60)
@@ -492,6 +508,7 @@ async def test_message_reaches_run_of_same_transaction(
     assert (await run.run()).result == "ada"
 
 
+@pytest.mark.slow
 async def test_messages_can_be_sent_from_synchronous_code(sqlite_url: str, clock: aj.VirtualClock) -> None:
     engine = create_engine(sqlite_url)
 
@@ -604,6 +621,7 @@ async def test_cancellation_during_settlement_wakes_the_run(
     assert [step.state for step in await runtime.runs.steps(run.id)] == ["canceled"]
 
 
+@pytest.mark.slow
 async def test_canceled_wait_leaves_its_message_for_a_retry(every_url: str, clock: aj.VirtualClock) -> None:
     async with aj.Runtime(store=every_url, jobs=JOBS, clock=clock):
         run = await collect.dispatch(1, None)
@@ -619,6 +637,7 @@ async def test_canceled_wait_leaves_its_message_for_a_retry(every_url: str, cloc
         assert (await runtime.runs.get(run.id)).result == [1]
 
 
+@pytest.mark.slow
 async def test_wait_repeated_after_lost_response_receives_one_message(
     every_url: str, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

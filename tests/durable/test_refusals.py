@@ -248,6 +248,7 @@ async def continue_as_new_in_a_step(ctx: aj.DurableContext, is_fixed: bool) -> N
     await ctx.step("restart", restart)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "is_caught"),
     # The runtime cannot see a Snooze that the handler catches.
@@ -282,6 +283,7 @@ async def test_mistake_is_refused_and_retry_resumes_after_the_fix(
         assert ((await handle.run()).state, done) == ("succeeded", ["before", *all_effects, "after"])
 
 
+@pytest.mark.slow
 async def test_refusal_points_to_the_line_of_the_mistake(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await note.dispatch("the mistake")
@@ -308,6 +310,7 @@ async def test_refusal_in_a_task_that_nothing_awaits_ends_the_attempt(sqlite_url
     assert (await run_to_completion(sqlite_url, handler)).error.name == "NotDurable"
 
 
+@pytest.mark.slow
 async def test_running_step_is_recorded_after_a_refusal_in_another_branch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -322,6 +325,7 @@ async def test_running_step_is_recorded_after_a_refusal_in_another_branch(sqlite
     assert finished.states == {"start": "done", "charge": "done"}
 
 
+@pytest.mark.slow
 async def test_dispatch_as_a_step_function_points_to_the_named_form(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("mail", note.dispatch, "mail")
@@ -331,6 +335,7 @@ async def test_dispatch_as_a_step_function_points_to_the_named_form(sqlite_url: 
     assert 'Use ctx.dispatch("name", job, ...)' in finished.error.message
 
 
+@pytest.mark.slow
 async def test_step_cannot_take_the_name_of_a_dispatch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await (ctx.dispatch("mail", note, "job") if ctx.attempt == 1 else ctx.step("mail", do, "step"))

@@ -59,6 +59,7 @@ async def test_step_runs_once(every_url: str) -> None:
     assert finished.states == {"charge": "done", "sleep(pause)": "done", "ship": "done"}
 
 
+@pytest.mark.slow
 async def test_every_attempt_sees_the_result_after_a_round_trip(sqlite_url: str) -> None:
     seen: list[Any] = []
 
@@ -130,6 +131,7 @@ async def test_order_of_steps_can_change_between_attempts(sqlite_url: str) -> No
     assert (finished.run.result, done) == ({"a": "a", "b": "b", "c": "c"}, ["a", "b", "c"])
 
 
+@pytest.mark.slow
 async def test_scope_prefixes_names(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for item in (1, 2):
@@ -147,6 +149,7 @@ async def test_scope_prefixes_names(sqlite_url: str) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_now_and_uuid_are_stable_within_a_run(sqlite_url: str) -> None:
     seen: list[tuple[datetime, UUID, UUID]] = []
 
@@ -162,6 +165,7 @@ async def test_now_and_uuid_are_stable_within_a_run(sqlite_url: str) -> None:
     assert len({*first[1:], *other_run[1:]}) == 4
 
 
+@pytest.mark.slow
 async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -174,6 +178,7 @@ async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: s
     assert done == [f"{run_id}/deposit"] * 2 + [f"{run_id}/balance"] * 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -207,6 +212,7 @@ async def test_rejects_invalid_arguments(sqlite_url: str, mistake: str, message:
     assert message in finished.error.message
 
 
+@pytest.mark.slow
 async def test_virtual_clock_waits_for_a_step_in_a_thread(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("compute", time.sleep, 0.3)
@@ -214,6 +220,7 @@ async def test_virtual_clock_waits_for_a_step_in_a_thread(sqlite_url: str) -> No
     assert (await run_to_completion(sqlite_url, handler, timeout=1)).outcomes == ["succeeded"]
 
 
+@pytest.mark.slow
 async def test_sync_steps_are_limited_only_by_the_concurrency_of_the_queue(sqlite_url: str) -> None:
     count = 45  # More than the default thread limits of asyncio and AnyIO.
     barrier = threading.Barrier(count, timeout=TIMEOUT_SECONDS)
@@ -227,6 +234,7 @@ async def test_sync_steps_are_limited_only_by_the_concurrency_of_the_queue(sqlit
         assert sorted([await handle.result(TIMEOUT_SECONDS) for handle in handles]) == list(range(count))
 
 
+@pytest.mark.slow
 async def test_large_journal_logs_a_warning_and_is_then_refused(
     sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -247,6 +255,7 @@ async def test_large_journal_logs_a_warning_and_is_then_refused(
 # Releases
 
 
+@pytest.mark.slow
 async def test_release_can_remove_a_sleep_without_shortening_the_next(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> datetime:
         if ctx.attempt <= 2:
@@ -272,6 +281,7 @@ async def test_renamed_step_runs_again_and_logs_a_warning(sqlite_url: str, caplo
     assert caplog.text.count("no longer uses") == caplog.text.count("no longer uses: greet. ") == 1
 
 
+@pytest.mark.slow
 async def test_renamed_child_job_is_not_dispatched_again(sqlite_url: str, clock: aj.VirtualClock) -> None:
     def release(name: str, *aliases: str) -> list[Any]:
         @aj.job(name, aliases=aliases)
@@ -293,6 +303,7 @@ async def test_renamed_child_job_is_not_dispatched_again(sqlite_url: str, clock:
         assert ((await runtime.runs.get(handle.id)).state, done) == ("succeeded", ["mail"])
 
 
+@pytest.mark.slow
 async def test_release_can_add_to_a_chain_that_was_dispatched(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def start(*words: str) -> str:
@@ -308,6 +319,7 @@ async def helper(ctx: aj.DurableContext) -> None:
     await ctx.step("in a helper", Approval)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["constant", "order 7", "in a helper", "removed"])
 async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str, name: str) -> None:
     @aj.job("durable:job")
@@ -351,6 +363,7 @@ async def test_step_resumes_from_its_checkpoint(every_url: str) -> None:
     assert [step.checkpoint for step in finished.steps.values()] == [None, None]
 
 
+@pytest.mark.slow
 async def test_snooze_repeats_the_step_without_counting_a_failure(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         async def poll() -> str:
@@ -371,6 +384,7 @@ async def test_snooze_repeats_the_step_without_counting_a_failure(every_url: str
 # Transactions
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 @pytest.mark.parametrize("fails", ["before the commit", "after the commit"])
 async def test_record_step_in_makes_a_transaction_take_effect_once(every_url: str, fails: str) -> None:
@@ -393,6 +407,7 @@ async def test_record_step_in_makes_a_transaction_take_effect_once(every_url: st
     assert done.count("try") == (2 if fails == "before the commit" else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_step_can_catch_its_own_rollback(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -410,6 +425,7 @@ async def test_step_can_catch_its_own_rollback(every_url: str) -> None:
     assert done == ["book", "declined", "declined"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_transaction_inside_a_step_is_retried_as_a_whole(sqlite_url: str) -> None:
     async def execute(*statements: str) -> None:
@@ -432,6 +448,7 @@ async def test_transaction_inside_a_step_is_retried_as_a_whole(sqlite_url: str) 
 # Dispatches
 
 
+@pytest.mark.slow
 async def test_named_dispatch_happens_once(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> bool:
         first = await ctx.dispatch("first", note, "same")
@@ -443,6 +460,7 @@ async def test_named_dispatch_happens_once(every_url: str) -> None:
     assert ((await run_to_completion(every_url, handler, note)).run.result, done) == (True, ["same", "same"])
 
 
+@pytest.mark.slow
 async def test_retried_step_dispatches_only_new_runs(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def mail() -> None:
@@ -458,6 +476,7 @@ async def test_retried_step_dispatches_only_new_runs(every_url: str) -> None:
     assert "".join(sorted(done)) == "abbbcd"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["batch", "list", pytest.param("one by one", marks=pytest.mark.long)])
 async def test_retried_step_does_not_multiply_over_a_thousand_dispatches(sqlite_url: str, how: str) -> None:
     @aj.job("durable:job", retry=aj.Retry(2, aj.Fixed(0)))
@@ -481,6 +500,7 @@ async def test_retried_step_does_not_multiply_over_a_thousand_dispatches(sqlite_
         assert (sum((await runtime.runs.count_by_state(job=note.name)).values()), done) == (1001, ["fill", "fill"])
 
 
+@pytest.mark.slow
 async def test_child_has_the_same_key_in_a_replay_and_keeps_its_secrets(sqlite_url: str) -> None:
     @aj.job("durable:card")
     async def card(ctx: aj.JobContext) -> Card:
@@ -500,6 +520,7 @@ async def test_child_has_the_same_key_in_a_replay_and_keeps_its_secrets(sqlite_u
     assert done == [done[0]] * 2
 
 
+@pytest.mark.slow
 async def test_run_with_a_journal_is_not_replaced(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext, text: str, doc: int = 1) -> str:
         await ctx.step("charge", do, text)
@@ -533,6 +554,7 @@ async def test_sleep_until_a_date(every_url: str, form: str) -> None:
     assert list(finished.steps) == ["sleep(until)", "sleep(until)#2", "awake"]
 
 
+@pytest.mark.slow
 async def test_first_call_fixes_the_end_of_a_sleep(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", DAY if ctx.attempt == 1 else 30 * DAY)
@@ -540,6 +562,7 @@ async def test_first_call_fixes_the_end_of_a_sleep(sqlite_url: str) -> None:
     assert (await run_to_completion(sqlite_url, handler)).outcomes == ["suspended", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_short_sleeps_neither_suspend_nor_count_toward_the_timeout(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for number in range(9):
@@ -549,6 +572,7 @@ async def test_short_sleeps_neither_suspend_nor_count_toward_the_timeout(sqlite_
     assert (await run_to_completion(sqlite_url, handler, timeout=3, retry=ONCE)).outcomes == ["succeeded"]
 
 
+@pytest.mark.slow
 async def test_sleep_does_not_count_toward_timeout_max_elapsed_or_expiry(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         await ctx.step("charge", do, "charge")
@@ -575,6 +599,7 @@ async def test_reschedule_ends_a_sleep(every_url: str) -> None:
         assert (await handle.run()).result == "awake"
 
 
+@pytest.mark.slow
 async def test_resuming_does_not_count_against_a_rate_limit(every_url: str) -> None:
     limits = [
         aj.Rate(1, per=3600, key="starts"),
@@ -596,6 +621,7 @@ async def test_resuming_does_not_count_against_a_rate_limit(every_url: str) -> N
         assert [(await handle.run()).state for handle in handles] == ["succeeded", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_probe_that_sleeps_after_a_successful_step_closes_the_breaker(sqlite_url: str) -> None:
     is_up = False
 

@@ -46,6 +46,7 @@ async def until_awaiting_message(run_id: str) -> None:
     await becomes(is_awaiting)
 
 
+@pytest.mark.slow_variants
 async def test_sync_handler_repeats_no_recorded_work(every_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.order)
     async with aj.Runtime(store=every_url, jobs=[job, jobs.mail]) as runtime:
@@ -57,6 +58,7 @@ async def test_sync_handler_repeats_no_recorded_work(every_url: str, make_job: M
     assert read(log) == ["page 0", "page 1", "page 1", "notify", "notify", "optional", "mail"]
 
 
+@pytest.mark.slow
 async def test_branches_run_sync_steps_and_wait(sqlite_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.fan_out)
     async with aj.Runtime(store=sqlite_url, jobs=[job]) as runtime:
@@ -68,6 +70,7 @@ async def test_branches_run_sync_steps_and_wait(sqlite_url: str, make_job: MakeJ
     assert sorted(read(log)) == ["a", "b", "b"]
 
 
+@pytest.mark.slow
 async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: MakeJob, log: str) -> None:
     mistakes = {
         "name": "Include the item in the name",
@@ -87,6 +90,7 @@ async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: Ma
     assert read(log) == ["before"] * len(mistakes)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("until_when", "force", "effects"),
     [
@@ -124,6 +128,7 @@ async def test_shutdown_is_invisible_to_a_sync_handler(
     assert read(log) == ["create", *["use"] * uses, "publish", "delete"]
 
 
+@pytest.mark.slow_variants
 async def test_errors_do_not_show_the_secrets_of_steps_and_messages(
     sqlite_url: str, make_job: MakeJob, log: str
 ) -> None:
@@ -135,6 +140,7 @@ async def test_errors_do_not_show_the_secrets_of_steps_and_messages(
     assert error.message == "•••••• is not ••••••"
 
 
+@pytest.mark.slow
 async def test_timeout_of_a_sync_handler_applies_to_each_step(sqlite_url: str) -> None:
     def handler(ctx: aj.DurableContext) -> None:
         for name in "abcd":
@@ -145,6 +151,7 @@ async def test_timeout_of_a_sync_handler_applies_to_each_step(sqlite_url: str) -
     assert (finished.outcomes, "".join(done)) == (["succeeded"], "abcd")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["def", "async def"])
 async def test_thread_that_outlives_its_timeout_records_and_starts_nothing(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch

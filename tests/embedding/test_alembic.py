@@ -14,6 +14,7 @@ import actorjobs as aj
 from actorjobs.integrations.alembic import include_name
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("filtered", [True, False])
 async def test_autogenerate_ignores_actorjobs_tables(tmp_path: Path, *, filtered: bool) -> None:
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/app.db").client():

@@ -25,6 +25,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return run
 
 
+@pytest.mark.slow_variants
 def test_tasks_of_a_group_dispatch_and_wait(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     results: list[int] = []
 
@@ -62,6 +63,7 @@ def test_enclosing_timeout_still_releases_running_runs(runtime: aj.Runtime, run:
     assert run(main)
 
 
+@pytest.mark.slow
 def test_failing_sibling_task_closes_the_runtime_cleanly(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     async def fail_when(opened: anyio.Event) -> None:
         await opened.wait()
@@ -96,6 +98,7 @@ def test_canceled_wait_does_not_cancel_the_run(runtime: aj.Runtime, run: Callabl
     run(main)
 
 
+@pytest.mark.slow
 def test_canceled_reads_leave_sqlite_usable(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     run(cancel_reads, runtime)
 

@@ -35,6 +35,7 @@ def debugging() -> asyncio.AbstractEventLoop:
     return loop
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, debugging, uvloop, eager])
 def test_runtime_works_on_each_kind_of_loop(
     runtime: aj.Runtime, make_loop: Callable[[], asyncio.AbstractEventLoop]
@@ -43,6 +44,7 @@ def test_runtime_works_on_each_kind_of_loop(
         runner.run(open_and_exercise(runtime))
 
 
+@pytest.mark.slow
 def test_runtime_can_be_reopened_on_different_loops(runtime: aj.Runtime) -> None:
     for make_loop in (asyncio.new_event_loop, uvloop, asyncio.new_event_loop):
         with asyncio.Runner(loop_factory=make_loop) as runner:
@@ -79,6 +81,7 @@ class RuntimeThread:
         assert not self._thread.is_alive()
 
 
+@pytest.mark.slow
 async def test_two_runtimes_on_two_loops_in_one_process(make_runtime: MakeRuntime) -> None:
     """Each job finds its runtime, and a thread can call a runtime on another loop."""
     here = make_runtime(double, namespace="here")

@@ -32,6 +32,7 @@ class TestShared:
 
     pytestmark = pytest.mark.asyncio(loop_scope="module")
 
+    @pytest.mark.slow
     async def test_first_use_of_the_shared_runtime(self, shared: aj.Runtime) -> None:
         await exercise(shared)
 

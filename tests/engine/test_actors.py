@@ -90,6 +90,7 @@ async def test_actor_keeps_state_between_runs(make_runtime: MakeRuntime) -> None
     assert not Mailer.instances[0].is_open
 
 
+@pytest.mark.slow
 async def test_each_slot_has_its_own_actor_instance(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(4)) as runtime:
         await until(lambda: len(Mailer.instances) == 4)
@@ -116,6 +117,7 @@ async def test_handler_can_restart_its_actor(make_runtime: MakeRuntime) -> None:
         assert runtime.health == {}
 
 
+@pytest.mark.slow
 async def test_run_that_always_restarts_its_actor_fails(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp()) as runtime:
         handle = await send.dispatch("always breaks")
@@ -138,6 +140,7 @@ async def test_run_starts_only_on_live_actor(make_runtime: MakeRuntime, monkeypa
         assert [mailer.sent for mailer in Mailer.instances[:4]] == [0] * 4
 
 
+@pytest.mark.slow
 async def test_run_is_requeued_if_actor_cannot_be_replaced(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +158,7 @@ async def test_run_is_requeued_if_actor_cannot_be_replaced(
         assert runtime.health == {}
 
 
+@pytest.mark.slow
 async def test_shutdown_during_liveness_check_releases_run(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +177,7 @@ async def test_shutdown_during_liveness_check_releases_run(
         assert (await runtime.runs.get(handle.id)).state is aj.RunState.QUEUED
 
 
+@pytest.mark.slow
 async def test_timeout_restarts_only_the_interrupted_actor(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(2)) as runtime:
         await until(lambda: len(Mailer.instances) == 2)
@@ -184,6 +189,7 @@ async def test_timeout_restarts_only_the_interrupted_actor(make_runtime: MakeRun
         assert runtime.health == {}
 
 
+@pytest.mark.slow
 async def test_all_actors_can_restart_concurrently(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(4)) as runtime:
         await until(lambda: len(Mailer.instances) == 4)
@@ -192,6 +198,7 @@ async def test_all_actors_can_restart_concurrently(make_runtime: MakeRuntime) ->
         await until(lambda: [mailer.is_open for mailer in Mailer.instances] == [False] * 4 + [True] * 4)
 
 
+@pytest.mark.slow
 async def test_failed_actor_start_makes_queue_unavailable_with_reason(make_runtime: MakeRuntime) -> None:
     Mailer.failing_starts = 1_000_000
     async with make_runtime(send, queues=smtp()) as runtime:
@@ -224,6 +231,7 @@ async def test_actor_receives_app_context(make_runtime: MakeRuntime) -> None:
         assert seen == ["services"] * 2
 
 
+@pytest.mark.slow
 async def test_slow_actor_start_blocks_only_its_own_queue(make_runtime: MakeRuntime) -> None:
     class Slow(aj.Actor):
         async def on_start(self) -> None:
@@ -240,6 +248,7 @@ async def test_slow_actor_start_blocks_only_its_own_queue(make_runtime: MakeRunt
             assert (await waiting.run()).state is aj.RunState.QUEUED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), ValueError("smtp://user:hunter2@mail is down")])
 async def test_any_start_error_affects_only_that_actor(
     make_runtime: MakeRuntime, error: BaseException, monkeypatch: pytest.MonkeyPatch
@@ -262,6 +271,7 @@ async def test_any_start_error_affects_only_that_actor(
         assert type(error).__name__ in str(runtime.health)
 
 
+@pytest.mark.slow
 async def test_missing_actor_error_names_queue_and_class(make_runtime: MakeRuntime) -> None:
     async with make_runtime(plain):
         with pytest.raises(aj.RunFailed, match=r"Queue 'plain' has no actor of class Mailer"):
@@ -280,6 +290,7 @@ async def test_fake_context_accepts_actor(monkeypatch: pytest.MonkeyPatch) -> No
     assert await send(fake_context(actor=mailer)) == 1
 
 
+@pytest.mark.slow
 async def test_scaling_starts_and_stops_actors(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(1)) as runtime:
         await runtime.queues.scale("smtp", 3)
@@ -308,6 +319,7 @@ async def test_hanging_start_is_canceled_and_retried(make_runtime: MakeRuntime) 
     assert "Increase Hanging.start_timeout" in errors[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "in_thread",
     [

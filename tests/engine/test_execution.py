@@ -74,6 +74,7 @@ async def test_failures_are_retried_until_attempts_are_exhausted(make_runtime: M
     assert run.failed_at is not None
 
 
+@pytest.mark.slow
 async def test_fail_is_permanent_and_retry_later_overrides_backoff(make_runtime: MakeRuntime) -> None:
     @aj.job("test:steer", retry=aj.Retry(attempts=5, backoff=aj.Fixed(60)))
     async def steer(payload: Work, ctx: aj.JobContext) -> int:
@@ -89,6 +90,7 @@ async def test_fail_is_permanent_and_retry_later_overrides_backoff(make_runtime:
     assert run.errors[-1].message == "bad account"
 
 
+@pytest.mark.slow
 async def test_snooze_is_not_a_failure_and_cancel_finishes_run(make_runtime: MakeRuntime) -> None:
     @aj.job("test:doze", retry=aj.Retry(attempts=1))
     async def doze(payload: Work, ctx: aj.JobContext) -> int:
@@ -108,6 +110,7 @@ async def test_snooze_is_not_a_failure_and_cancel_finishes_run(make_runtime: Mak
     assert run.canceled_at is not None
 
 
+@pytest.mark.slow
 async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> None:
     @aj.job("test:never", retry=aj.Retry(attempts=9, never=(KeyError,)))
     async def never(payload: Work) -> None:
@@ -118,6 +121,7 @@ async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> 
         assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
 
 
+@pytest.mark.slow
 async def test_slow_attempt_times_out_with_cancel_reason(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
 
@@ -149,6 +153,7 @@ async def test_returned_value_wins_over_concurrent_cancellation(make_runtime: Ma
         assert await (await stubborn.dispatch(Work())).result(timeout=60) == "done all the same"
 
 
+@pytest.mark.slow
 async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRuntime) -> None:
     started = asyncio.Event()
 
@@ -169,6 +174,7 @@ async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRunti
     assert history == ["accepted", "started", "cancel_requested", "canceled"]
 
 
+@pytest.mark.slow
 async def test_cancel_reaches_a_run_in_another_runtime(make_runtime: MakeRuntime) -> None:
     started = asyncio.Event()
 
@@ -282,6 +288,7 @@ async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor
         assert await handle.result(timeout=60) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finishes", ["before the stream", "between its two reads"])
 async def test_terminal_event_comes_last_in_stream(
     make_runtime: MakeRuntime, finishes: str, monkeypatch: pytest.MonkeyPatch
@@ -310,6 +317,7 @@ async def test_terminal_event_comes_last_in_stream(
     assert [entry.at for entry in entries] == sorted(entry.at for entry in entries)
 
 
+@pytest.mark.slow
 async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> None:
     steps: list[int] = []
 
@@ -326,6 +334,7 @@ async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> No
         assert await (await resume.dispatch(Work())).result(timeout=60) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()])
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 async def test_base_exceptions_fail_only_the_attempt(make_runtime: MakeRuntime, error: BaseException) -> None:
@@ -343,6 +352,7 @@ async def test_base_exceptions_fail_only_the_attempt(make_runtime: MakeRuntime, 
         assert await (await after.dispatch(Work())).result(timeout=60) == "alive"
 
 
+@pytest.mark.slow
 async def test_unprintable_and_huge_exceptions_are_recorded(make_runtime: MakeRuntime) -> None:
     class Hostile(Exception):
         def __str__(self) -> str:
@@ -366,6 +376,7 @@ async def test_unprintable_and_huge_exceptions_are_recorded(make_runtime: MakeRu
     assert "10000000" in second.message or "10,000,000" in second.message
 
 
+@pytest.mark.slow
 async def test_invalid_result_does_not_cause_retry(make_runtime: MakeRuntime) -> None:
     calls: list[int] = []
 
@@ -418,6 +429,7 @@ async def test_context_variables_do_not_leak_from_run_to_run(make_runtime: MakeR
     assert aj.current_tenant() is None
 
 
+@pytest.mark.slow
 async def test_tenants_stay_isolated_across_interleaved_runs(make_runtime: MakeRuntime) -> None:
     class Names(RootModel[str]): ...
 
@@ -461,6 +473,7 @@ async def test_incompatible_payload_is_dead_lettered_and_preserved(make_runtime:
     assert "secret-canary" not in run.errors[0].message
 
 
+@pytest.mark.slow
 async def test_corrupt_retry_policy_affects_only_failing_runs(make_runtime: MakeRuntime) -> None:
     @aj.job("test:fails", retry=aj.Retry(attempts=3))
     async def fails(payload: Work) -> None:
@@ -480,6 +493,7 @@ async def test_corrupt_retry_policy_affects_only_failing_runs(make_runtime: Make
     assert (done.state, done.errors) == (aj.RunState.SUCCEEDED, ())
 
 
+@pytest.mark.slow
 async def test_no_retry_starts_after_max_elapsed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 

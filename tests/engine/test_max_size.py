@@ -101,6 +101,7 @@ async def test_every_kind_of_dispatch(every_url: str) -> None:
             await runtime.dispatch(default.envelope("").model_copy(update={"payload": {"text": LARGE}}))
 
 
+@pytest.mark.slow
 async def test_schedule_and_batch_callback(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
     schedule = aj.Schedule("large", job=count, payload={"text": LARGE}, every=60)
     async with make_runtime(count, schedules=[schedule], clock=clock) as runtime:
@@ -110,6 +111,7 @@ async def test_schedule_and_batch_callback(make_runtime: MakeRuntime, clock: aj.
         assert {run.result - len(LARGE) for run in await runtime.runs.list()} == {0, 1, 2}
 
 
+@pytest.mark.slow
 async def test_chain_link_fails_until_its_limit_fits_its_input(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo, default) as runtime:
         chain = await aj.chain(echo.step(LARGE), default.step()).dispatch()
@@ -120,6 +122,7 @@ async def test_chain_link_fails_until_its_limit_fits_its_input(make_runtime: Mak
         assert (await runtime.runs.wait(chain.id, 100)).result == len(LARGE)
 
 
+@pytest.mark.slow
 async def test_lists_omit_large_values(every_url: str) -> None:
     class HidesLongTexts:
         def allows(self, access: aj.Access) -> bool:

@@ -149,6 +149,7 @@ def in_thread(ctx: aj.JobContext, ending: str) -> None:
 async_and_sync = pytest.mark.parametrize("job", [on_loop, in_thread], ids=["async def", "def"])
 
 
+@pytest.mark.slow_variants
 @async_and_sync
 async def test_worker_frees_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(job) as runtime:
@@ -245,6 +246,7 @@ async def test_abandoned_handler_frees_locals_when_it_fails(
         await wait_until_freed()
 
 
+@pytest.mark.slow
 async def test_child_process_frees_handler_locals(make_runtime: MakeRuntime) -> None:
     async with make_runtime(isolated_jobs.hold_and_fail):
         handle = await isolated_jobs.hold_and_fail.dispatch()

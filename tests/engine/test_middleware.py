@@ -89,6 +89,7 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
         assert {access.action for access in policy.requests} >= {"enqueue", "read", "cancel", "replay", "retry"}
 
 
+@pytest.mark.slow
 async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRuntime) -> None:
     """Dependencies, replays, filtered pages and error groups could all leak a run."""
     async with make_runtime(double, policy=OwnTenantOnly()) as runtime:
@@ -164,6 +165,7 @@ def _run_operations(runtime: aj.Runtime, run_id: str) -> list[Callable[[], Await
     ]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("action", ["enqueue", "read", "cancel", "replay", "retry", "reschedule", "delete", "pause"])
 async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, action: str) -> None:
     async with make_runtime(double).client():
@@ -271,6 +273,7 @@ def test_policy_requires_allows_method() -> None:
 user: ContextVar[str] = ContextVar("user", default="anonymous")
 
 
+@pytest.mark.slow
 async def test_middleware_wraps_every_attempt_in_order(make_runtime: MakeRuntime) -> None:
     seen: list[str] = []
 
@@ -364,6 +367,7 @@ def test_middleware_must_be_async_function(kind: str) -> None:
 # --- observers -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> None:
     observed: list[aj.Observation] = []
 

@@ -46,6 +46,7 @@ def make_envelope(job: str, version: int, payload: Any) -> aj.Envelope:
     return aj.Envelope(job=job, version=version, queue="default", payload=payload)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("job", "version", "payload"),
     [
@@ -78,6 +79,7 @@ async def test_failing_upcast_rejects_payload(make_runtime: MakeRuntime) -> None
             await runtime.dispatch(make_envelope("mail:letter", 4, {}))
 
 
+@pytest.mark.slow
 async def test_runs_from_newer_producer_wait_and_are_reported(make_runtime: MakeRuntime) -> None:
     async with make_runtime(queues={"default": 1}).client() as producer:
         newer = await producer.dispatch(make_envelope("mail:letter", 3, {"street": "a", "city": "b"}))

@@ -89,6 +89,7 @@ async def test_pool_claims_more_runs_than_it_has_slots(make_runtime: MakeRuntime
     assert latch.max_waiting == SLOTS
 
 
+@pytest.mark.slow
 async def test_prefetched_run_without_slot_is_released_to_other_workers(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,7 @@ async def test_prefetched_run_without_slot_is_released_to_other_workers(
     assert set(latch.starts.values()) == {1}
 
 
+@pytest.mark.slow
 async def test_closing_releases_prefetched_runs(make_runtime: MakeRuntime) -> None:
     async with make_runtime(work, queues={"work": SLOTS}, grace=0.1) as runtime:
         await _warm_up(runtime)

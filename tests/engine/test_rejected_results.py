@@ -17,6 +17,7 @@ async def order(number: int) -> object:
     return object()
 
 
+@pytest.mark.slow
 async def test_logs_that_run_succeeded_without_result(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[order]):
@@ -96,6 +97,7 @@ async def test_batch_fails_when_its_chain_has_missing_result(runtime: aj.Runtime
     assert calls == ["extract", "notify"]
 
 
+@pytest.mark.slow
 async def test_handlers_do_not_read_a_missing_result_as_none(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await wait_for_text.dispatch()
     async with runtime.batch("documents", then=merge.envelope()) as batch:

@@ -38,6 +38,7 @@ async def shielded(ctx: aj.JobContext, endless: bool = False) -> None:
         seen.append("cleaned up")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cause", ["timeout", "cancel", "shutdown", "inline timeout"])
 async def test_a_shielded_scope_finishes_before_the_handler_is_canceled(make_runtime: MakeRuntime, cause: str) -> None:
     job = shielded.options(timeout=0.05) if "timeout" in cause else shielded.options()

@@ -107,6 +107,7 @@ async def test_retry_adds_only_new_runs(runtime: aj.Runtime, clock: aj.VirtualCl
     assert done == ["row 0", "row 1", "row 2"]
 
 
+@pytest.mark.slow
 async def test_retry_links_new_runs_to_existing_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def chains(failures: int) -> None:
         async with runtime.batch("B") as batch:
@@ -123,6 +124,7 @@ async def test_retry_links_new_runs_to_existing_runs(runtime: aj.Runtime, clock:
     assert sorted(done) == ["first", "last", "last", "more", "new"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [work.options(idempotency_key="1"), once.options(delay=30), hourly])
 async def test_retry_skips_preexisting_runs(
     runtime: aj.Runtime, clock: aj.VirtualClock, job: aj.ArgsDispatchable[[str], None]
@@ -164,6 +166,7 @@ async def test_retry_continues_with_remaining_work(runtime: aj.Runtime, clock: a
     assert done == ["a1", "a2", "then", "b1", "b2", "then"]
 
 
+@pytest.mark.slow
 async def test_handler_creates_new_batch_after_snooze(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     rounds = iter(range(3))
 
@@ -179,6 +182,7 @@ async def test_handler_creates_new_batch_after_snooze(runtime: aj.Runtime, clock
     assert done == ["round"] * 4
 
 
+@pytest.mark.slow
 async def test_snooze_inside_batch_block_keeps_batch_open(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     pages = ["1", "2", "3"]
 
@@ -217,6 +221,7 @@ async def test_a_member_adds_to_its_batch_once(runtime: aj.Runtime, clock: aj.Vi
     assert (await batch.progress()).total == 3
 
 
+@pytest.mark.slow
 async def test_replay_reuses_what_failed_run_created(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         ctx = aj.current_context()
@@ -240,6 +245,7 @@ async def test_replay_reuses_what_failed_run_created(runtime: aj.Runtime, clock:
     assert ((await batch.progress()).state, (await batch.progress()).total) == ("succeeded", 2)
 
 
+@pytest.mark.slow
 async def test_a_handler_and_its_child_are_replayed_together(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         batch = aj.current_context().batch
@@ -258,6 +264,7 @@ async def test_a_handler_and_its_child_are_replayed_together(runtime: aj.Runtime
     assert (done, info.state, info.total) == (["child"], "succeeded", 2)
 
 
+@pytest.mark.slow
 async def test_retry_adds_another_inner_batch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def nested(failures: int) -> None:
         async with runtime.batch("outer") as outer:
@@ -270,6 +277,7 @@ async def test_retry_adds_another_inner_batch(runtime: aj.Runtime, clock: aj.Vir
     assert {info.state for info in await runtime.batches.list()} == {"succeeded"}
 
 
+@pytest.mark.slow
 async def test_new_run_with_same_key_replaces_dead_lettered_member(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         if failures:
@@ -285,6 +293,7 @@ async def test_new_run_with_same_key_replaces_dead_lettered_member(runtime: aj.R
     assert (info.state, info.total) == ("succeeded", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versions", [[1, 2], [1, 2, 1]])
 async def test_retry_keeps_latest_payload_version(
     runtime: aj.Runtime, clock: aj.VirtualClock, versions: list[int]
@@ -299,6 +308,7 @@ async def test_retry_keeps_latest_payload_version(
     assert done == [f"row {versions[-1]}"]
 
 
+@pytest.mark.slow
 async def test_replay_of_old_payload_does_not_replace_newer_run(url: str, clock: aj.VirtualClock) -> None:
     newest = aj.Unique(("name",), while_="queued", on_conflict="replace")
 
@@ -323,6 +333,7 @@ async def test_replay_of_old_payload_does_not_replace_newer_run(url: str, clock:
         assert ((await batch.progress()).state, done) == ("succeeded", ["page 1", "page 2", "then"])
 
 
+@pytest.mark.slow
 async def test_each_step_adds_its_own_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def one_day() -> None:
         async with runtime.batch("day") as batch:
@@ -343,6 +354,7 @@ async def test_each_step_adds_its_own_runs(runtime: aj.Runtime, clock: aj.Virtua
     assert [info.state for info in await runtime.batches.list()] == ["succeeded"] * 3
 
 
+@pytest.mark.slow
 async def test_batch_finishes_when_handler_continues_without_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         with suppress(ConnectionError):
@@ -360,6 +372,7 @@ async def test_batch_finishes_when_handler_continues_without_it(runtime: aj.Runt
     )
 
 
+@pytest.mark.slow
 async def test_retry_does_not_fill_canceled_batch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         async with runtime.batch("B", then=work.envelope("then")) as batch:
@@ -380,6 +393,7 @@ async def test_retry_does_not_fill_canceled_batch(runtime: aj.Runtime, clock: aj
 # --- reentering a batch by key ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_catch_runs_once_when_batch_is_reentered(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     for n in range(3):
         with suppress(ConnectionError):
@@ -391,6 +405,7 @@ async def test_catch_runs_once_when_batch_is_reentered(runtime: aj.Runtime, cloc
     assert done == ["bad", "catch 1", "bad"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [work.options(idempotency_key="1"), hourly])
 @pytest.mark.parametrize("exists", [False, True])
 async def test_refilling_skips_existing_runs(
@@ -409,6 +424,7 @@ async def test_refilling_skips_existing_runs(
     assert done == ["row"]
 
 
+@pytest.mark.slow
 async def test_run_that_replaces_older_run_counts_once(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     job = work.options(idempotency_key="1")
     await job.dispatch("row", bad=True)
@@ -426,6 +442,7 @@ async def test_run_that_replaces_older_run_counts_once(runtime: aj.Runtime, cloc
 # --- preexisting members ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_batch_continues_without_deleted_member(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     job = once.options(delay=5)
     existing = [await job.dispatch("good"), await job.dispatch("deleted")]
@@ -446,6 +463,7 @@ async def test_batch_continues_without_deleted_member(runtime: aj.Runtime, clock
     assert [(await batch.progress()).state for batch in (inner, outer)] == ["succeeded", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_retried_batch_adopts_unique_run_that_succeeded(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async with runtime.batch("first", then=work.envelope("then")) as first:
         failed = await first.dispatch(hourly, "bad")
@@ -461,6 +479,7 @@ async def test_retried_batch_adopts_unique_run_that_succeeded(runtime: aj.Runtim
     assert [(await batch.progress()).done for batch in (first, second)] == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 600])
 async def test_batch_continues_after_its_filling_run_is_deleted(
     runtime: aj.Runtime, clock: aj.VirtualClock, delay: int
@@ -481,6 +500,7 @@ async def test_batch_continues_after_its_filling_run_is_deleted(
     assert (done, (await outer.progress()).state) == (["row", "then"], "succeeded")
 
 
+@pytest.mark.slow
 async def test_members_are_retained_as_long_as_any_of_their_batches(
     runtime: aj.Runtime, clock: aj.VirtualClock
 ) -> None:
@@ -504,6 +524,7 @@ async def test_members_are_retained_as_long_as_any_of_their_batches(
 # --- canceling and retrying -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("is_run_retried", [True, False])
 async def test_immediately_canceled_batch_finishes_after_retry(
@@ -527,6 +548,7 @@ async def test_immediately_canceled_batch_finishes_after_retry(
     assert ((await batch.progress()).state, done) == ("succeeded", ["finally", "row", "finally"])
 
 
+@pytest.mark.slow
 async def test_canceled_batch_does_not_run_delayed_then_callback(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     calls = {kind: work.options(delay=60).envelope(kind) for kind in ("then", "finally_")}
     async with runtime.batch("B", **calls) as batch:
@@ -543,6 +565,7 @@ async def test_canceled_batch_does_not_run_delayed_then_callback(runtime: aj.Run
 # --- replays ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["replay_many", "replay each", "the same keys"])
 async def test_canceled_chain_is_replayed_once(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def dispatch() -> None:
@@ -563,6 +586,7 @@ async def test_canceled_chain_is_replayed_once(runtime: aj.Runtime, clock: aj.Vi
     assert sorted(done) == ["a", "b", "c", "first"]
 
 
+@pytest.mark.slow
 async def test_replay_is_skipped_after_concurrent_retry(url: str, clock: aj.VirtualClock) -> None:
     class RetriesFirst:
         async def allows(self, access: aj.Access) -> bool:
@@ -580,6 +604,7 @@ async def test_replay_is_skipped_after_concurrent_retry(url: str, clock: aj.Virt
     assert done == ["row"]
 
 
+@pytest.mark.slow
 async def test_schedule_skips_tick_while_replay_is_unfinished(url: str, clock: aj.VirtualClock) -> None:
     @aj.job("filling:report", retry=aj.Retry(attempts=1))
     async def report(ctx: aj.DurableContext) -> None:
@@ -598,6 +623,7 @@ async def test_schedule_skips_tick_while_replay_is_unfinished(url: str, clock: a
     assert done == ["01:50", "03:00"]
 
 
+@pytest.mark.slow
 async def test_replay_has_original_attempt_limit(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await work.dispatch("row", bad=True)
     for _ in range(3):
@@ -611,6 +637,7 @@ async def test_replay_has_original_attempt_limit(runtime: aj.Runtime, clock: aj.
     assert len(await runtime.runs.attempts(again.id)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_from_step_recreates_only_later_batches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def add_batch(ctx: aj.DurableContext) -> None:
@@ -639,6 +666,7 @@ async def test_from_step_recreates_only_later_batches(runtime: aj.Runtime, clock
     assert done[9:] == ["mail"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_from_step_repeats_nested_batches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def load() -> None:
@@ -664,6 +692,7 @@ async def test_from_step_repeats_nested_batches(runtime: aj.Runtime, clock: aj.V
     assert newest == {"outer": ("succeeded", 2), "inner": ("succeeded", 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 async def test_batch_finishes_when_its_handler_is_dead_lettered(
     runtime: aj.Runtime, clock: aj.VirtualClock, how: str
@@ -693,6 +722,7 @@ async def test_batch_finishes_when_its_handler_is_dead_lettered(
 # --- tenants ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", [None, "admin"])
 async def test_members_inherit_tenant_of_batch(runtime: aj.Runtime, clock: aj.VirtualClock, caller: str | None) -> None:
     with aj.tenant(caller):

@@ -74,6 +74,7 @@ async def test_callbacks_start_when_all_have_succeeded(make_runtime: MakeRuntime
         assert await (await part.dispatch(Part(n=3), after=batch)).result(timeout=60) == 3
 
 
+@pytest.mark.slow
 async def test_batch_continues_after_failed_runs_are_retried(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total, catch=alert, finally_=clean_up) as batch:
@@ -88,6 +89,7 @@ async def test_batch_continues_after_failed_runs_are_retried(make_runtime: MakeR
             assert seen[2:] == ["total 0", "clean-up"]
 
 
+@pytest.mark.slow
 async def test_batch_continues_without_deleted_runs(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total) as batch:
@@ -101,6 +103,7 @@ async def test_batch_continues_without_deleted_runs(make_runtime: MakeRuntime) -
         assert seen == ["total 3"]
 
 
+@pytest.mark.slow
 async def test_empty_batch_finishes_immediately_and_error_leaves_batch_open(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("empty", then=total) as batch:
@@ -123,6 +126,7 @@ async def test_empty_batch_finishes_immediately_and_error_leaves_batch_open(make
         assert [info.id for info in await runtime.batches.list(name="import")] == [first.id]
 
 
+@pytest.mark.slow
 async def test_inner_batch_counts_until_its_callbacks_finish(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("outer", then=clean_up) as outer, outer.batch("inner", then=total) as inner:
@@ -136,6 +140,7 @@ async def test_inner_batch_counts_until_its_callbacks_finish(make_runtime: MakeR
         assert seen == ["total -5", "clean-up"]
 
 
+@pytest.mark.slow
 async def test_a_canceled_batch_cleans_up_and_can_be_retried(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         await runtime.queues.pause("parts")
@@ -151,6 +156,7 @@ async def test_a_canceled_batch_cleans_up_and_can_be_retried(make_runtime: MakeR
         assert seen == ["clean-up", "total 1", "clean-up"]
 
 
+@pytest.mark.slow
 async def test_a_virtual_clock_waits_for_batches(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(*JOBS, clock=clock) as runtime:

@@ -60,6 +60,7 @@ async def test_progress_follows_each_link(make_runtime: MakeRuntime) -> None:
         await until_reported(handle, run_id=handle.id)
 
 
+@pytest.mark.slow
 async def test_events_include_the_progress_of_each_link(make_runtime: MakeRuntime) -> None:
     stages = Stages()
     async with make_runtime(stages.job):
@@ -74,6 +75,7 @@ async def test_events_include_the_progress_of_each_link(make_runtime: MakeRuntim
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["b", "c"])
 async def test_handle_follows_a_replayed_link(make_runtime: MakeRuntime, failing: str) -> None:
     stages = Stages(failing)
@@ -115,6 +117,7 @@ async def test_progress_can_be_read_in_a_child_process(make_runtime: MakeRuntime
         }
 
 
+@pytest.mark.slow
 async def test_run_with_several_pending_dependencies_has_no_current_job(make_runtime: MakeRuntime) -> None:
     stages = Stages()
     async with make_runtime(stages.job, grace=0):

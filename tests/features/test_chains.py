@@ -92,6 +92,7 @@ class Parcel(BaseModel):
     label: dict[str, int]
 
 
+@pytest.mark.slow
 async def test_dict_field_of_model_takes_field_of_same_name(make_runtime: MakeRuntime) -> None:
     @aj.job("test:pack")
     async def pack(parcel: Parcel) -> Parcel:
@@ -102,6 +103,7 @@ async def test_dict_field_of_model_takes_field_of_same_name(make_runtime: MakeRu
         assert await run.result(timeout=60) == Parcel(label={"grams": 7})
 
 
+@pytest.mark.slow
 async def test_object_parameter_takes_whole_result(make_runtime: MakeRuntime) -> None:
     """This matches Celery.
 
@@ -119,6 +121,7 @@ async def test_object_parameter_takes_whole_result(make_runtime: MakeRuntime) ->
             assert await run.result(timeout=60) == result
 
 
+@pytest.mark.slow
 async def test_same_link_can_be_repeated(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         run = await aj.chain(add_one.step(0), *[add_one.step()] * 3).dispatch()
@@ -126,6 +129,7 @@ async def test_same_link_can_be_repeated(make_runtime: MakeRuntime) -> None:
         assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
 
 
+@pytest.mark.slow
 async def test_invalid_payload_is_dead_lettered_with_reason(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS):
         run = await aj.chain(publish.step("a"), resize.step()).dispatch()
@@ -147,6 +151,7 @@ async def test_invalid_chain_is_rejected_before_dispatch(make_runtime: MakeRunti
         assert sum((await runtime.runs.count_by_state()).values()) == 0
 
 
+@pytest.mark.slow
 async def test_chain_links_are_members_of_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("images", then=publish.envelope("all done")) as batch:
@@ -168,6 +173,7 @@ async def test_fake_dispatchers_support_chains() -> None:
         recorded.assert_dispatched(resize, {"width": 8})
 
 
+@pytest.mark.slow
 async def test_the_events_of_a_failed_chain_end_with_its_error(make_runtime: MakeRuntime) -> None:
     async with make_runtime(fail, resize):
         run = await aj.chain(fail.step("cat.png"), resize.step()).dispatch()

@@ -50,6 +50,7 @@ async def advance_days(clock: aj.VirtualClock, count: int) -> None:
 # --- retention --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_children_of_endlessly_snoozing_handler_are_deleted(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def daily(ctx: aj.JobContext) -> None:
         await work.dispatch(str(ctx.attempt))
@@ -61,6 +62,7 @@ async def test_children_of_endlessly_snoozing_handler_are_deleted(runtime: aj.Ru
     assert len(await runtime.runs.list(job=work.name)) < 10
 
 
+@pytest.mark.slow
 async def test_batch_with_permanently_blocked_runs_is_deleted(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     for label in ("one", "other"):
         async with runtime.batch(label) as batch:

@@ -55,6 +55,7 @@ def states(runs: Sequence[aj.Run]) -> list[str]:
     return [run.state for run in runs]
 
 
+@pytest.mark.slow_variants
 @every_handler
 async def test_idle_actors_fill_one_chunk_before_starting_another(every_url: str, job: Any) -> None:
     runs = await perform(every_url, job, job.envelopes(make_items(10)), encryption=aj.Keys(aj.Keys.generate()))
@@ -77,6 +78,7 @@ async def test_a_chunk_starts_when_it_is_full_or_has_waited(every_url: str) -> N
         assert harness.runtime.is_idle
 
 
+@pytest.mark.slow_variants
 @every_handler
 async def test_a_returned_exception_fails_only_its_run(sqlite_url: str, job: Any) -> None:
     runs = await perform(sqlite_url, job, job.envelopes(make_items(second="own")))
@@ -84,6 +86,7 @@ async def test_a_returned_exception_fails_only_its_run(sqlite_url: str, job: Any
     assert [run.attempt for run in runs] == [1, 2, 1, 1]
 
 
+@pytest.mark.slow_variants
 @both_processes
 async def test_a_shared_error_is_retried_together_and_then_alone(every_url: str, job: Any) -> None:
     runs = await perform(every_url, job, job.envelopes(make_items(second="raise")))
@@ -96,6 +99,7 @@ async def test_a_shared_error_is_retried_together_and_then_alone(every_url: str,
         assert "hidden-" not in repr(run.errors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "action", "state"),
     [
@@ -113,6 +117,7 @@ async def test_no_run_ends_for_the_fault_of_another(sqlite_url: str, job: Any, a
     assert [run.result["n"] for run in runs if run.result] == [0, 2, 3]
 
 
+@pytest.mark.slow
 async def test_only_the_run_that_hangs_times_out(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
     async def hang(items: list[Item]) -> None:
         if any(item.action for item in items):
@@ -125,6 +130,7 @@ async def test_only_the_run_that_hangs_times_out(make_runtime: MakeRuntime, cloc
         assert states([await handle.run() for handle in handles]) == ONE_DEAD
 
 
+@pytest.mark.slow
 async def test_an_invalid_payload_is_left_out(sqlite_url: str) -> None:
     def upcast(payload: Any, version: int) -> Any:
         return {} if payload["n"] == 1 else payload
@@ -144,6 +150,7 @@ async def test_an_invalid_payload_is_left_out(sqlite_url: str) -> None:
     assert calls(runs) == [[0, 2, 3]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("canceled", "state"), [(3, "succeeded"), (4, "canceled")])
 async def test_a_call_is_canceled_only_with_all_its_runs(make_runtime: MakeRuntime, canceled: int, state: str) -> None:
     started = asyncio.Event()
@@ -164,6 +171,7 @@ async def test_a_call_is_canceled_only_with_all_its_runs(make_runtime: MakeRunti
         assert states([await runtime.runs.wait(handle.id, 60) for handle in handles]) == [state] * 4
 
 
+@pytest.mark.slow
 async def test_a_shutdown_releases_every_member(make_runtime: MakeRuntime) -> None:
     started = asyncio.Event()
 
@@ -207,6 +215,7 @@ async def test_a_concurrency_limit_counts_calls(every_url: str, clock: aj.Virtua
     assert seen == [4, 4]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("by", "expected"),
     [
@@ -237,6 +246,7 @@ async def test_a_deploy_regroups_waiting_runs(every_url: str, old_chunk: aj.Chun
         assert calls([await runtime.runs.wait(handle.id, 60) for handle in handles]) == [[0, 2], [1, 3]]
 
 
+@pytest.mark.slow
 async def test_mixed_tenants_share_neither_error_messages_nor_logs(sqlite_url: str) -> None:
     job = make_job(chunk=aj.Chunk(4, by=None), retries=0)
     async with JobHarness(job, store=sqlite_url) as harness:
@@ -250,6 +260,7 @@ async def test_mixed_tenants_share_neither_error_messages_nor_logs(sqlite_url: s
         assert [line.message for line in await harness.runtime.runs.logs(run.id, attempt=1)] == ["own 0"]
 
 
+@pytest.mark.slow
 @both_processes
 async def test_logs_are_redacted_with_the_secrets_of_all_members(sqlite_url: str, job: Any) -> None:
     async with JobHarness(job, store=sqlite_url) as harness:
@@ -261,6 +272,7 @@ async def test_logs_are_redacted_with_the_secrets_of_all_members(sqlite_url: str
             assert own.message == f"own {n}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [in_thread, in_child], ids=lambda job: job.name)
 async def test_each_run_has_its_own_stream_across_retries(sqlite_url: str, job: Any) -> None:
     items = [Item(n=n, action=action) for n, action in enumerate(("stream", "stream", "raise"))]
@@ -270,6 +282,7 @@ async def test_each_run_has_its_own_stream_across_retries(sqlite_url: str, job: 
         assert [[entry.value async for entry in handle.read_stream()] for handle in handles] == [[0], [1], [2]]
 
 
+@pytest.mark.slow_variants
 @both_processes
 async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any) -> None:
     seen: list[Any] = []
@@ -284,6 +297,7 @@ async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any) -> None
     assert runs[1].errors[-1].name == "ValueError"
 
 
+@pytest.mark.slow
 async def test_complete_in_counts_only_after_its_commit(every_url: str) -> None:
     async def insert(items: list[Item], ctx: aj.JobContext) -> list[int]:
         await ctx.chunk[-1].write_stream("inserting")
@@ -301,6 +315,7 @@ async def test_complete_in_counts_only_after_its_commit(every_url: str) -> None:
             assert [entry.value async for entry in handles[-1].read_stream()] == ["inserting"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [aj.Fail("rejected"), aj.Fail])
 async def test_complete_in_fails_the_runs_whose_result_is_an_error(make_runtime: MakeRuntime, error: Any) -> None:
     async def insert(items: list[Item], ctx: aj.JobContext) -> None:
@@ -325,6 +340,7 @@ async def test_runs_that_are_not_prepared_in_time_are_released(
     assert [run.failures for run in runs] == [0] * 4
 
 
+@pytest.mark.slow
 async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     envelopes = [on_loop.envelope(item, timeout=100 + item.n % 2) for item in make_items()]
     assert calls(await perform(sqlite_url, on_loop, envelopes)) == [[0, 2], [1, 3]]

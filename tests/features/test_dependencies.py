@@ -36,6 +36,7 @@ async def test_run_starts_after_its_dependencies(make_runtime: MakeRuntime, monk
         assert await late.result(timeout=60) == 5
 
 
+@pytest.mark.slow
 async def test_blocked_run_reports_its_dependency(make_runtime: MakeRuntime) -> None:
     async with make_runtime(add) as runtime:
         bad = await add.dispatch(Work(n=-1))
@@ -65,6 +66,7 @@ async def test_rejects_invalid_dependencies(make_runtime: MakeRuntime) -> None:
             await add.dispatch(Work(), after=await add.dispatch(Work()), delay=1)
 
 
+@pytest.mark.slow
 async def test_virtual_clock_does_not_wait_for_blocked_runs(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(add, clock=clock):

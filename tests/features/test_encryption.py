@@ -179,6 +179,7 @@ async def test_search_matches_plaintext_fields_but_not_ciphertext(with_keys: Ope
             assert not len(await runtime.runs.list(search=word))
 
 
+@pytest.mark.slow
 async def test_keys_are_rotated(
     with_keys: OpenRuntime, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +203,7 @@ async def test_keys_are_rotated(
         assert (await keys_used(runtime), (await runtime.runs.get(waiting.id)).payload) == (set(), {"email": EMAIL})
 
 
+@pytest.mark.slow
 async def test_step_checkpoints_and_messages_are_encrypted_and_rotated(
     with_keys: OpenRuntime, clock: aj.VirtualClock
 ) -> None:
@@ -276,6 +278,7 @@ async def test_only_plaintext_fields_are_visible_without_key(with_keys: OpenRunt
                 await operation()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_keys", [[], [NEW]], ids=["no key", "another key"])
 async def test_a_worker_without_the_key_loses_nothing(
     with_keys: OpenRuntime, clock: aj.VirtualClock, other_keys: list[str]
@@ -307,6 +310,7 @@ async def test_a_worker_without_the_key_loses_nothing(
         assert (await runtime.runs.get(waiting.id)).result == f"{EMAIL} yes"
 
 
+@pytest.mark.slow
 async def test_privacy_finds_and_erases_encrypted_data(with_keys: OpenRuntime, clock: aj.VirtualClock) -> None:
     where = f"payload.email={EMAIL}"
     async with with_keys(OLD) as runtime:

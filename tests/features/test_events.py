@@ -101,6 +101,7 @@ async def check_complete_in(url: str) -> None:
         assert sorted(effects) == sorted(run.id for run in runs.values())
 
 
+@pytest.mark.slow
 async def test_a_run_is_completed_in_the_callers_transaction(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     await check_complete_in(sqlite_url)
     assert "its result could not be stored" not in caplog.text

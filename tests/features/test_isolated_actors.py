@@ -54,6 +54,7 @@ async def test_each_actor_starts_once_in_its_own_process(every_url: str) -> None
     assert not any(map(is_alive, pids))
 
 
+@pytest.mark.slow
 async def test_a_crash_costs_one_attempt_and_one_start(make_runtime: MakeRuntime) -> None:
     async with make_runtime(generate, queues=isolated()):
         handle = await generate.dispatch("crash")
@@ -69,11 +70,13 @@ async def test_a_crash_costs_one_attempt_and_one_start(make_runtime: MakeRuntime
         assert len(events("start")) == 3
 
 
+@pytest.mark.slow
 async def test_a_model_does_not_count_as_leaked_memory(make_runtime: MakeRuntime) -> None:
     async with make_runtime(generate, queues=isolated(jobs.LargeModel, isolation=aj.Process(memory=8 * 1024**3))):
         assert await call() == await call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", None])
 @pytest.mark.parametrize(("kind", "starts"), [(Model, 2), (KeptModel, 1)])
 async def test_restart_on_cancel(make_runtime: MakeRuntime, kind: Any, starts: int, isolation: Any) -> None:
@@ -88,6 +91,7 @@ async def test_restart_on_cancel(make_runtime: MakeRuntime, kind: Any, starts: i
         assert len(events("start")) == starts
 
 
+@pytest.mark.slow
 async def test_a_handler_that_ignores_cancellation_is_killed(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,6 +105,7 @@ async def test_a_handler_that_ignores_cancellation_is_killed(
         await call()
 
 
+@pytest.mark.slow
 async def test_replacements_start_after_their_predecessors_have_stopped(make_runtime: MakeRuntime) -> None:
     async with make_runtime(generate, queues=isolated(concurrency=2)) as runtime:
         await until(lambda: runtime._session.worker.pools[0].load.ready == 2)
@@ -116,6 +121,7 @@ async def test_replacements_start_after_their_predecessors_have_stopped(make_run
             ]
 
 
+@pytest.mark.slow
 async def test_health_checks_and_recycling_replace_the_child(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +131,7 @@ async def test_health_checks_and_recycling_replace_the_child(
     assert [pids.index(pid) for pid in pids] == [0, 1, 1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [(jobs.BrokenModel, "FileNotFoundError: weights.onnx"), (jobs.SlowModel, "Increase SlowModel.start_timeout")],
@@ -137,6 +144,7 @@ async def test_a_failed_start_is_reported_and_uses_no_attempt(sqlite_url: str, k
         assert (await handle.run()).attempt == 0
 
 
+@pytest.mark.slow
 async def test_a_suspension_keeps_the_actor(sqlite_url: str) -> None:
     async with JobHarness(jobs.Summarize, store=sqlite_url, queues=isolated()) as harness:
         handle = await jobs.Summarize.dispatch(Item(n=1))

@@ -18,6 +18,7 @@ OLD = [aj.Concurrency(8, key="old")]
 NEW = [aj.Concurrency(1, key="new")]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("before", "after"), [(OLD, NEW), ([], NEW), (OLD, [])], ids=["changed", "added", "removed"])
 async def test_the_newer_limits_win_once(
     make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch, before: Any, after: Any

@@ -50,6 +50,7 @@ async def call(fails: bool) -> None:
         raise ConnectionError("unavailable")
 
 
+@pytest.mark.slow
 async def test_unblocked_run_starts_while_another_limit_is_full(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +83,7 @@ async def test_next_run_starts_as_soon_as_capacity_is_available(
         assert max_running == {"a": 2, "b": 2}
 
 
+@pytest.mark.slow
 async def test_explain_names_limit_and_its_holders(make_runtime: MakeRuntime) -> None:
     latches["a"] = asyncio.Event()
     async with make_runtime(limited, free) as runtime:
@@ -99,6 +101,7 @@ async def test_explain_names_limit_and_its_holders(make_runtime: MakeRuntime) ->
         await third.result(timeout=60)
 
 
+@pytest.mark.slow
 async def test_operator_override_applies_to_every_process(make_runtime: MakeRuntime) -> None:
     latches["a"] = asyncio.Event()
     async with make_runtime(limited, free) as runtime, make_runtime().client() as operator:
@@ -123,6 +126,7 @@ async def test_operator_override_applies_to_every_process(make_runtime: MakeRunt
             await operator.limits.set("two words", concurrency=1)
 
 
+@pytest.mark.slow
 async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime) -> None:
     latches["a"] = asyncio.Event()
     async with make_runtime(limited, free, queues={"other": 10}):
@@ -166,6 +170,7 @@ async def test_virtual_clock_advances_rate_limits(make_runtime: MakeRuntime) -> 
             await clock.advance(seconds=60)
 
 
+@pytest.mark.slow
 async def test_export_includes_all_data_of_tenant(make_runtime: MakeRuntime) -> None:
     async with make_runtime(stepwise) as runtime:
         for tenant in ("acme", "acme", "other"):
@@ -176,6 +181,7 @@ async def test_export_includes_all_data_of_tenant(make_runtime: MakeRuntime) -> 
         assert [step.result for export in exports for step in export["steps"]] == [7, 7]
 
 
+@pytest.mark.slow
 async def test_run_without_limits_starts_when_last_pause_is_lifted(sqlite_url: str) -> None:
     async with JobHarness(free, store=sqlite_url) as harness:
         limits = harness.runtime.limits

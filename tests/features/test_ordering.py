@@ -108,6 +108,7 @@ async def wait_until_parked(runtime: aj.Runtime, count: int) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("trouble", ["retry", "snooze", "sleep"])
 async def test_waiting_head_blocks_only_its_key(harness: JobHarness, trouble: str) -> None:
     runtime = harness.runtime
@@ -136,6 +137,7 @@ async def test_none_is_not_ordered(harness: JobHarness) -> None:
     assert done == ["B"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("way", ["many", "batch", "transaction"])
 async def test_position_counts_rather_than_envelope_creation(harness: JobHarness, way: str) -> None:
     runtime = harness.runtime
@@ -153,6 +155,7 @@ async def test_position_counts_rather_than_envelope_creation(harness: JobHarness
     assert done == list("ABCD")
 
 
+@pytest.mark.slow
 async def test_bulk_insert_from_a_client_without_the_job(make_runtime: MakeRuntime, every_url: str) -> None:
     async with make_runtime(store=every_url).client() as client:
         await client.dispatch_many(apply.envelopes([{"event": event} for event in "EDCBA"])[::-1])
@@ -161,6 +164,7 @@ async def test_bulk_insert_from_a_client_without_the_job(make_runtime: MakeRunti
     assert done == list("ABCDE")
 
 
+@pytest.mark.slow
 async def test_reused_idempotency_key_keeps_its_position(make_runtime: MakeRuntime, every_url: str) -> None:
     keyed = apply.options(idempotency_key="a", on_failed_key="new")
     runtime = make_runtime(apply, store=every_url)
@@ -172,6 +176,7 @@ async def test_reused_idempotency_key_keeps_its_position(make_runtime: MakeRunti
     assert done == list("AB")
 
 
+@pytest.mark.slow
 async def test_no_run_displaces_a_started_head(harness: JobHarness) -> None:
     dead = await apply.dispatch("B", trouble="fail")
     await apply.options(delay=60).dispatch("E")
@@ -196,6 +201,7 @@ async def test_late_commit_waits_for_a_started_head(any_url: str) -> None:
     assert done == list("AB")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["cancel", "expire", "erase"])
 async def test_sweep_frees_the_key(harness: JobHarness, way: str) -> None:
     runtime = harness.runtime
@@ -214,6 +220,7 @@ async def test_sweep_frees_the_key(harness: JobHarness, way: str) -> None:
     assert done == list("BC")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "before",
     [[], [aj.Concurrency(1, by="account")], [aj.Ordered(by="event")]],
@@ -232,6 +239,7 @@ async def test_backlog_is_not_overtaken(make_runtime: MakeRuntime, every_url: st
     assert done == list("ABCDEFGHIJ")
 
 
+@pytest.mark.slow
 async def test_adding_and_removing_ordered(make_runtime: MakeRuntime, every_url: str) -> None:
     plain = declare()
     async with make_runtime(plain, store=every_url):
@@ -245,6 +253,7 @@ async def test_adding_and_removing_ordered(make_runtime: MakeRuntime, every_url:
         await until(lambda: len(done) == 5)
 
 
+@pytest.mark.slow
 async def test_runs_without_a_tenant_are_ordered_too(sqlite_url: str) -> None:
     job = declare(aj.Ordered(by=("tenant", "account")))
     async with JobHarness(job, store=sqlite_url) as harness:
@@ -253,6 +262,7 @@ async def test_runs_without_a_tenant_are_ordered_too(sqlite_url: str) -> None:
     assert done == ["A", "B"]
 
 
+@pytest.mark.slow
 async def test_changing_the_values_of_a_key_keeps_the_order(
     make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock
 ) -> None:
@@ -266,6 +276,7 @@ async def test_changing_the_values_of_a_key_keeps_the_order(
     assert done == ["A", "B", "C"]
 
 
+@pytest.mark.slow
 async def test_a_worker_without_the_encryption_key_keeps_the_order(
     make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock
 ) -> None:
@@ -281,6 +292,7 @@ async def test_a_worker_without_the_encryption_key_keeps_the_order(
     assert done == ["A", "B"]
 
 
+@pytest.mark.slow
 async def test_idle_worker_notices_a_canceled_head(make_runtime: MakeRuntime, every_url: str) -> None:
     async with make_runtime(apply, store=every_url) as runtime:
         head = await apply.dispatch("A", trouble="snooze")
@@ -317,6 +329,7 @@ async def test_class_job_waits_for_an_isolated_job(make_runtime: MakeRuntime, tm
         assert await (await Read.dispatch(File(path=path))).result(timeout=60) == "written"
 
 
+@pytest.mark.slow
 async def test_ordered_queue_separates_tenants_and_namespaces(every_url: str) -> None:
     job = declare()
     queues = {"default": aj.Queue(limit=[aj.Ordered(by="tenant")])}
@@ -328,6 +341,7 @@ async def test_ordered_queue_separates_tenants_and_namespaces(every_url: str) ->
     assert done == list("AxAx")
 
 
+@pytest.mark.slow
 async def test_replaced_and_replayed_runs_go_to_the_end(every_url: str) -> None:
     latest = aj.job("test:latest", limits=ORDERED, unique=aj.Unique(["account"], on_conflict="replace"))(handle)
     async with JobHarness(apply, latest, store=every_url) as harness:
@@ -341,6 +355,7 @@ async def test_replaced_and_replayed_runs_go_to_the_end(every_url: str) -> None:
     assert done == list("ABAC")
 
 
+@pytest.mark.slow
 async def test_secret_key_is_a_digest_and_can_be_erased(make_runtime: MakeRuntime) -> None:
     @aj.job("test:secret", limits=ORDERED)
     async def secret(login: Login) -> None: ...

@@ -96,6 +96,7 @@ async def test_first_success_gets_an_attempt_row_only_if_it_logged(every_url: st
             await runtime.runs.logs(run.id)
 
 
+@pytest.mark.slow
 async def test_only_the_last_20_attempts_keep_their_logs(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[flaky]) as runtime:
         run = await flaky.dispatch(23)
@@ -104,6 +105,7 @@ async def test_only_the_last_20_attempts_keep_their_logs(every_url: str) -> None
         assert [line.message for line in await runtime.runs.logs(run.id, attempt=5)] == ["attempt 5"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keep_logs", "kept"),
     [
@@ -123,6 +125,7 @@ async def test_keep_logs_does_not_change_what_is_printed(
     assert [record.getMessage() for record in printed] == ["thread", "warning"]
 
 
+@pytest.mark.slow
 async def test_printed_record_names_the_handler_as_its_source(
     make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -138,6 +141,7 @@ def test_invalid_keep_logs_is_rejected(value: Any) -> None:
         aj.Runtime(keep_logs=value)
 
 
+@pytest.mark.slow
 async def test_log_keeps_its_first_and_last_lines(make_runtime: MakeRuntime) -> None:
     async with make_runtime(say) as runtime:
         lines = await finish(runtime, await say.dispatch([f"line {number}" for number in range(5000)]))
@@ -171,6 +175,7 @@ async def test_secret_in_a_result_never_reaches_the_log(make_runtime: MakeRuntim
         assert await finish(runtime, await grant.dispatch()) == [expected]
 
 
+@pytest.mark.slow
 async def test_nested_secret_fields_are_redacted(make_runtime: MakeRuntime) -> None:
     @aj.job("logs:headers")
     async def call(ctx: aj.JobContext) -> None:
@@ -258,6 +263,7 @@ async def test_complete_in_commits_the_lines_so_far(every_url: str) -> None:
         assert await finish(runtime, await complete.dispatch()) == ["before", "after", "before"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [pay, pytest.param(pay_isolated, marks=pytest.mark.long)])
 async def test_resumed_handler_skips_repeated_lines_and_redacts_its_journal(
     make_runtime: MakeRuntime, job: Any
@@ -286,6 +292,7 @@ async def test_killed_child_process_keeps_its_lines_once(
     assert [record.getMessage() for record in printed] == ["printed"]
 
 
+@pytest.mark.slow
 async def test_logs_are_encrypted_rotated_exported_and_erased(every_url: str) -> None:
     @aj.job("logs:look-up")
     async def look_up(ctx: aj.JobContext) -> None:
@@ -309,6 +316,7 @@ async def test_logs_are_encrypted_rotated_exported_and_erased(every_url: str) ->
         assert await stored_logs(runtime) == []
 
 
+@pytest.mark.slow
 async def test_logs_are_private_to_their_namespace(make_runtime: MakeRuntime) -> None:
     async with make_runtime(say) as runtime:
         run = await say.dispatch(["hello"])

@@ -53,6 +53,7 @@ async def test_a_virtual_clock_ticks_schedules_before_it_expires_runs(make_runti
         assert (len((await runtime.runs.list()).runs), info.missed) == (3, 3)
 
 
+@pytest.mark.slow
 async def test_missed_ticks_are_observed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     job = Recorder(clock).job
@@ -71,6 +72,7 @@ async def test_missed_ticks_are_observed(make_runtime: MakeRuntime) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_virtual_clock_fast_forwards_month_of_daily_runs(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(datetime(2027, 3, 1, tzinfo=UTC))
     recorder = Recorder(clock)
@@ -111,6 +113,7 @@ async def test_schedules_are_created_and_managed_at_runtime(make_runtime: MakeRu
             await runtime.schedules.run_now("often")
 
 
+@pytest.mark.slow
 async def test_a_declared_schedule_ticks_only_where_it_is_declared(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     recorder = Recorder(clock)
@@ -137,6 +140,7 @@ async def test_each_tick_creates_one_run_across_workers(make_runtime: MakeRuntim
     assert len(set(recorder.runs)) == len(recorder.runs)
 
 
+@pytest.mark.slow
 async def test_schedule_rejected_by_database_does_not_block_others(
     make_runtime: MakeRuntime, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -158,6 +162,7 @@ async def test_schedule_rejected_by_database_does_not_block_others(
     assert len([record for record in caplog.records if "Schedule c failed to dispatch its run" in record.message]) == 1
 
 
+@pytest.mark.slow
 async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) -> None:
     class OwnTenant:
         def allows(self, access: aj.Access) -> bool:
@@ -189,6 +194,7 @@ async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) ->
         assert len(recorder.ticks) == 1
 
 
+@pytest.mark.slow
 async def test_newest_version_wins_while_it_is_running(make_runtime: MakeRuntime) -> None:
     recorder = Recorder(aj.SystemClock())
 

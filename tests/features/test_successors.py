@@ -132,6 +132,7 @@ async def _has_runs(runtime: aj.Runtime, state: str) -> bool:
     return bool((await runtime.runs.list(state=state)).runs)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("how", ["replay", "the same key", "replay of a replay"])
 async def test_successor_continues_batch_and_chain(runtime: aj.Runtime, how: str) -> None:
     keyed = work.options(idempotency_key="k")
@@ -155,6 +156,7 @@ async def test_successor_continues_batch_and_chain(runtime: aj.Runtime, how: str
     assert (await old.run()).replayed_as == new.id
 
 
+@pytest.mark.slow
 async def test_later_dependent_waits_for_successor(runtime: aj.Runtime) -> None:
     old = await work.dispatch("bad")
     await fail_then_fix(runtime)
@@ -163,6 +165,7 @@ async def test_later_dependent_waits_for_successor(runtime: aj.Runtime) -> None:
     assert await (await follow.options(after=old).dispatch("late")).result(timeout=60) == "late, then more"
 
 
+@pytest.mark.slow
 async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
     async with runtime.batch("b") as batch:
         old = await batch.dispatch(work, "bad")
@@ -175,6 +178,7 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
     assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 1
 
 
+@pytest.mark.slow
 async def test_newest_unique_run_supersedes_older_runs(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", then=then) as batch:
         old = await batch.dispatch(latest, "a", "old")
@@ -187,6 +191,7 @@ async def test_newest_unique_run_supersedes_older_runs(runtime: aj.Runtime) -> N
     assert seen == ["newest"]
 
 
+@pytest.mark.slow
 async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
     first = work.envelope("one")
     second = work.envelope("two")
@@ -206,6 +211,7 @@ async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
     assert (await ended(runtime, outer)).state == "succeeded"
 
 
+@pytest.mark.slow
 async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
     async with runtime.batch("b") as batch:
         waiting = await batch.dispatch(work.options(delay=3600), "good")
@@ -219,11 +225,13 @@ async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
     assert (await ended(runtime, batch)).done == 1
 
 
+@pytest.mark.slow
 async def test_rejects_delay_that_outlasts_expiry(runtime: aj.Runtime) -> None:
     with pytest.raises(aj.InvalidOption, match="would expire before its delay has elapsed"):
         await work.options(delay=60, expires_in=60).dispatch("good")
 
 
+@pytest.mark.slow
 async def test_batch_is_refilled_by_concurrent_dispatches(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", then=then) as batch:
         keyed = [work.options(idempotency_key=f"k{n}") for n in range(20)]
@@ -246,6 +254,7 @@ def callbacks(name: str) -> dict[str, aj.Envelope]:
     return {kind: call.envelope(f"{name}.{kind}") for kind in ("then", "catch", "finally_")}
 
 
+@pytest.mark.slow
 async def test_failed_chain_finishes_its_batch(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", **callbacks("b")) as batch:
         last = await batch.dispatch(aj.chain(work.step("bad"), follow.step(), follow.step()))
@@ -260,6 +269,7 @@ async def test_failed_chain_finishes_its_batch(runtime: aj.Runtime) -> None:
     assert await last.result(timeout=60) == "bad, then more, then more"
 
 
+@pytest.mark.slow
 async def test_dead_letter_fails_batches_that_depend_on_it(runtime: aj.Runtime) -> None:
     outside = await work.dispatch("bad")
     async with (
@@ -280,6 +290,7 @@ async def test_dead_letter_fails_batches_that_depend_on_it(runtime: aj.Runtime) 
     assert seen[4:] == ["inner.then", "inner.finally_", "outer.then", "outer.finally_"]
 
 
+@pytest.mark.slow
 async def test_batch_does_not_finish_while_its_runs_are_retried(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", **callbacks("b")) as batch:
         await batch.dispatch_many([work.envelope("bad") for _ in range(450)])  # The retry takes three transactions.
@@ -290,6 +301,7 @@ async def test_batch_does_not_finish_while_its_runs_are_retried(runtime: aj.Runt
     assert seen == ["b.catch", "b.finally_", "b.then", "b.finally_"]
 
 
+@pytest.mark.slow
 async def test_retry_restores_dependents_canceled_with_run(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", **callbacks("b")) as batch:
         last = await batch.dispatch(aj.chain(work.options(delay=3600).step("first"), follow.step(), follow.step()))
@@ -303,6 +315,7 @@ async def test_retry_restores_dependents_canceled_with_run(runtime: aj.Runtime) 
     assert "b.catch" not in seen
 
 
+@pytest.mark.slow
 async def test_replay_of_blocked_run_is_also_blocked(runtime: aj.Runtime) -> None:
     dead = await work.dispatch("bad")
     await becomes(lambda: _has_runs(runtime, "dead_lettered"))
@@ -315,6 +328,7 @@ async def test_replay_of_blocked_run_is_also_blocked(runtime: aj.Runtime) -> Non
     assert await replayed.result(timeout=60) == await last.result(timeout=60) == "good, then more"
 
 
+@pytest.mark.slow
 async def test_run_cannot_replace_its_own_dependency(runtime: aj.Runtime) -> None:
     keyed = work.options(idempotency_key="k")
     old = await keyed.dispatch("bad")
@@ -327,6 +341,7 @@ async def test_run_cannot_replace_its_own_dependency(runtime: aj.Runtime) -> Non
 # --- unique runs ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_unique_run_counts_in_each_batch_that_it_was_added_to(runtime: aj.Runtime) -> None:
     await runtime.queues.pause("default")
     async with runtime.batch("a", then=then) as a, runtime.batch("b", then=then) as b:
@@ -341,6 +356,7 @@ async def test_a_unique_run_counts_in_each_batch_that_it_was_added_to(runtime: a
     assert seen == ["newest", "newest"]
 
 
+@pytest.mark.slow
 async def test_unique_chain_link_uses_merged_payload_for_its_key(runtime: aj.Runtime) -> None:
     chains = [aj.chain(work.step(name), once.step(text="same")) for name in ("cat", "dog", "cat")]
     runs = [await chain.dispatch() for chain in chains]
@@ -349,6 +365,7 @@ async def test_unique_chain_link_uses_merged_payload_for_its_key(runtime: aj.Run
     assert {run.payload["name"] for run in performed} == {"cat", "dog"}
 
 
+@pytest.mark.slow
 async def test_unique_chain_link_includes_parameter_defaults(runtime: aj.Runtime) -> None:
     chains = [await aj.chain(work.step("cat"), resize.step()).dispatch() for _ in range(2)]
     await asyncio.gather(*(run.result(timeout=60) for run in chains))
@@ -356,6 +373,7 @@ async def test_unique_chain_link_includes_parameter_defaults(runtime: aj.Runtime
     assert await wide.result(timeout=60) == "cat at 1200"
 
 
+@pytest.mark.slow
 async def test_blocked_unique_run_does_not_hold_its_key(runtime: aj.Runtime) -> None:
     dead = await work.dispatch("bad")
     waiting = await once.options(after=dead).dispatch("one", "late")
@@ -370,6 +388,7 @@ async def test_blocked_unique_run_does_not_hold_its_key(runtime: aj.Runtime) -> 
     assert await duplicate.result(timeout=60) in ("duplicate", "late")
 
 
+@pytest.mark.slow
 async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
     async with runtime.batch("a", then=once.envelope("one", "then"), finally_=once.envelope("one", "finally")) as a:
         await once.dispatch("one", "other")
@@ -384,6 +403,7 @@ async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
 # --- batch names and keys ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_same_batch_name_and_key_are_distinct_per_tenant(runtime: aj.Runtime) -> None:
     async def fill(owner: str) -> str:
         with aj.tenant(owner):
@@ -399,6 +419,7 @@ async def test_same_batch_name_and_key_are_distinct_per_tenant(runtime: aj.Runti
     assert {info.tenant for info in await runtime.batches.list(name="import")} == {"acme", "globex"}
 
 
+@pytest.mark.slow
 async def test_retry_reuses_batches_of_previous_attempt(runtime: aj.Runtime) -> None:
     run = await load.dispatch(2)
     ids = await run.result(timeout=60)
@@ -409,6 +430,7 @@ async def test_retry_reuses_batches_of_previous_attempt(runtime: aj.Runtime) -> 
     assert len(await runtime.batches.list(name="pages")) == 2
 
 
+@pytest.mark.slow
 async def test_results_come_in_the_order_of_dispatch(runtime: aj.Runtime) -> None:
     names = [f"{n}" for n in range(20)]
     async with runtime.batch("b") as batch:
@@ -419,6 +441,7 @@ async def test_results_come_in_the_order_of_dispatch(runtime: aj.Runtime) -> Non
     assert [run.result async for run in batch.runs("succeeded")] == names
 
 
+@pytest.mark.slow
 async def test_retry_can_skip_completed_work(runtime: aj.Runtime) -> None:
     ids = await (await load_rest.dispatch()).result(timeout=60)
     assert len(ids) == 2
@@ -427,6 +450,7 @@ async def test_retry_can_skip_completed_work(runtime: aj.Runtime) -> None:
     assert sorted(seen) == ["x done", "y done"]
 
 
+@pytest.mark.slow
 async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
     class OwnTenant:
         def allows(self, access: aj.Access) -> bool:
@@ -450,6 +474,7 @@ async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
     assert seen == ["good"]
 
 
+@pytest.mark.slow
 async def test_read_only_caller_cannot_modify_batch(url: str) -> None:
     class ReadOnly:
         def allows(self, access: aj.Access) -> bool:
@@ -464,6 +489,7 @@ async def test_read_only_caller_cannot_modify_batch(url: str) -> None:
         assert (await runtime.batches.get(batch.id)).state == "open"
 
 
+@pytest.mark.slow
 async def test_retry_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
     run = await load_plain.dispatch()
     ids = await run.result(timeout=60)
@@ -475,6 +501,7 @@ async def test_retry_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
     assert sorted(name for name in seen if name in ("same", "many")) == ["many", "same", "same"]
 
 
+@pytest.mark.slow
 async def test_concurrent_replays_do_the_work_once(runtime: aj.Runtime) -> None:
     await runtime.dispatch_many([work.envelope("bad") for _ in range(60)])
     await becomes(lambda: _has_count(runtime, "dead_lettered", 60))
@@ -489,6 +516,7 @@ async def _has_count(runtime: aj.Runtime, state: str, count: int) -> bool:
     return (await runtime.runs.count_by_state())[aj.RunState(state)] == count
 
 
+@pytest.mark.slow
 async def test_a_chain_with_a_key_is_dispatched_once(runtime: aj.Runtime) -> None:
     chains = [aj.chain(work.options(idempotency_key="k").step("a"), follow.step(), follow.step()) for _ in range(2)]
     runs = [await chain.dispatch() for chain in chains]
@@ -496,6 +524,7 @@ async def test_a_chain_with_a_key_is_dispatched_once(runtime: aj.Runtime) -> Non
     assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 3
 
 
+@pytest.mark.slow
 async def test_a_canceled_run_keeps_its_attempts(runtime: aj.Runtime) -> None:
     run = await load.options(delay=3600).dispatch(0)
     await run.cancel()
@@ -503,6 +532,7 @@ async def test_a_canceled_run_keeps_its_attempts(runtime: aj.Runtime) -> None:
     assert await run.result(timeout=60) == []
 
 
+@pytest.mark.slow
 async def test_batch_canceled_while_open_can_be_refilled(runtime: aj.Runtime) -> None:
     with suppress(LookupError):
         async with runtime.batch("b", key="k", then=then) as batch:
@@ -517,6 +547,7 @@ async def test_batch_canceled_while_open_can_be_refilled(runtime: aj.Runtime) ->
     assert seen == ["one", "two"]
 
 
+@pytest.mark.slow
 async def test_abandoned_batch_can_be_sealed(runtime: aj.Runtime) -> None:
     with suppress(LookupError):
         async with runtime.batch("b", then=then) as batch:
@@ -526,6 +557,7 @@ async def test_abandoned_batch_can_be_sealed(runtime: aj.Runtime) -> None:
     assert (await ended(runtime, batch)).state == "succeeded"
 
 
+@pytest.mark.slow
 async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime: aj.Runtime) -> None:
     async with runtime.batch("one") as first, runtime.batch("other") as second:
         both = first.dispatch(work.options(after=second), "a"), second.dispatch(work.options(after=first), "b")

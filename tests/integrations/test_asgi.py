@@ -191,6 +191,7 @@ async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> 
                 await http.get(path, params={"tenant": "globex"})
 
 
+@pytest.mark.slow
 async def test_app_lifespan_is_nested_in_the_runtime_lifespan(make_runtime: MakeRuntime) -> None:
     order: list[str] = []
     runtime = make_runtime(echo)
@@ -228,6 +229,7 @@ async def call_app(app: Starlette, scope: Scope) -> bytes:
     return bytes(body)
 
 
+@pytest.mark.slow
 async def test_fastapi_dependency_sets_the_tenant_for_sync_and_async_endpoints(make_runtime: MakeRuntime) -> None:
     async def account(token: Annotated[str, Query()]) -> str | None:
         return token if token != "anonymous" else None
@@ -254,6 +256,7 @@ async def test_fastapi_dependency_sets_the_tenant_for_sync_and_async_endpoints(m
         assert aj.current_tenant() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["Starlette", "FastAPI", "aiohttp"])
 def test_missing_framework_error_names_the_extra(framework: str) -> None:
     name = framework.lower()
@@ -263,6 +266,7 @@ def test_missing_framework_error_names_the_extra(framework: str) -> None:
     assert f"The {framework} integration requires {framework}. Install actorjobs[{name}]." in process.stderr
 
 
+@pytest.mark.slow
 def test_package_imports_no_web_framework() -> None:
     code = "import sys, actorjobs; print({'starlette', 'fastapi', 'aiohttp'} & set(sys.modules))"
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path.cwd())

@@ -72,6 +72,7 @@ def in_thread(order: Order, ctx: aj.JobContext, resource: str = Depends(get_reso
     return f"{resource} for {order.number} in attempt {ctx.attempt}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [with_model, in_thread])
 async def test_parameters_are_injected_and_not_stored(make_runtime: MakeRuntime, job: Any) -> None:
     with aj.tenant("acme"):
@@ -120,6 +121,7 @@ def fail_at_setup() -> None:
 def require_header(authorization: Annotated[str, Header()]) -> None: ...
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize(
     ("provider", "error", "expected"),
@@ -147,6 +149,7 @@ async def test_errors_fail_the_attempt(
     assert expected in f"{run.errors[0].name}: {run.errors[0].message}"
 
 
+@pytest.mark.slow
 async def test_timeout_rolls_back(make_runtime: MakeRuntime) -> None:
     @aj.job("inject:hang", retry=ONCE, timeout=0.01)
     @inject
@@ -157,6 +160,7 @@ async def test_timeout_rolls_back(make_runtime: MakeRuntime) -> None:
     assert (run.errors[0].name, events) == ("AttemptTimedOut", ["open", "roll back after CancelledError"])
 
 
+@pytest.mark.slow
 async def test_thread_that_returns_after_its_cancellation_rolls_back(make_runtime: MakeRuntime) -> None:
     release = threading.Event()
     contexts: list[aj.JobContext] = []
@@ -315,6 +319,7 @@ async def test_step_of_a_def_handler(make_runtime: MakeRuntime) -> None:
 # Refusals
 
 
+@pytest.mark.slow
 async def test_scope_cannot_span_steps(make_runtime: MakeRuntime) -> None:
     @inject
     async def helper(ctx: aj.DurableContext, resource: str = Depends(get_resource)) -> None:

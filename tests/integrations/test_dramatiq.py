@@ -55,6 +55,7 @@ def call_fails_once(email: str) -> str:
     return call_actor(fails_once, email)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("job", "actor", "retries"),
     [(call_plain, "plain", 0), (call_waits, "waits", 0), (call_fails_once, "fails_once", 1)],

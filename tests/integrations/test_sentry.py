@@ -68,6 +68,7 @@ async def test_dead_letter_is_reported_as_one_event(sqlite_url: str, caplog: pyt
     assert (message["tags"], message["contexts"]["trace"]["trace_id"]) == ({"order": 2}, other.trace_id)
 
 
+@pytest.mark.slow
 async def test_report_retries_reports_every_failure(sqlite_url: str) -> None:
     observer = SentryObserver(report_retries=True)
     async with aj.Runtime(jobs=[charge, export], store=sqlite_url, observers=[observer]):

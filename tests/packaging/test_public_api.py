@@ -38,6 +38,7 @@ PRIVATE_PATH = re.compile(
 )
 
 
+@pytest.mark.slow
 def test_public_modules_declare_their_exports() -> None:
     """The API snapshot in `tests/compatibility` covers only the names in `__all__`."""
     package = Package(PACKAGE)

@@ -103,6 +103,7 @@ async def assert_nothing_written(runtime: aj.Runtime) -> None:
     assert (await handle.run()).state is aj.RunState.QUEUED
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("name", "value"), CASES, ids=[f"{name}-{index}" for index, (name, _) in enumerate(CASES)])
 async def test_invalid_option_is_rejected_at_every_entry_point(runtime: aj.Runtime, name: str, value: Any) -> None:
     expected = aj.UnknownQueue if value == "wrok" else aj.InvalidOption
@@ -345,6 +346,7 @@ async def test_unserializable_value_is_rejected_with_its_path(make_runtime: Make
                 await anything.dispatch(value)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("value", "stored"),
     [
@@ -369,6 +371,7 @@ async def test_an_untyped_value_is_rejected_as_a_payload_and_converted_as_a_resu
         assert await (await anything.dispatch(None)).result(timeout=60) == [stored]
 
 
+@pytest.mark.slow
 async def test_outdated_payload_is_dead_lettered_and_can_be_replayed(make_runtime: MakeRuntime) -> None:
     async with make_runtime(queues={"default": 1}).client() as producer:
         handle = await producer.dispatch(aj.Envelope(job="bad:raising", queue="default", payload={"txet": "x"}))
@@ -482,6 +485,7 @@ async def assert_dead_lettered(runtime: aj.Runtime, handle: aj.RunHandle[Any]) -
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RAISED)
 async def test_any_exception_fails_only_the_attempt(handlers: aj.Runtime, case: str) -> None:
     for job in (raises, raises_in_thread):
@@ -499,12 +503,14 @@ async def test_long_stack_is_truncated(handlers: aj.Runtime) -> None:
     assert len(run.errors[0].stack) < 40_000
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("case", sorted(RETURNED))
 async def test_a_result_that_cannot_be_stored_does_not_fail_the_run(handlers: aj.Runtime, case: str) -> None:
     run = await handlers.runs.wait((await returns.dispatch(case)).id, timeout=60)
     assert (run.state, run.attempt, run.errors[0].name) == (aj.RunState.SUCCEEDED, 1, "ResultInvalid")
 
 
+@pytest.mark.slow
 async def test_handler_context_variables_do_not_leak(handlers: aj.Runtime) -> None:
     for _ in range(3):
         assert await (await leaves_behind.dispatch()).result(timeout=60) == "clean"
@@ -566,6 +572,7 @@ async def test_worker_logs_failed_attempts(make_runtime: MakeRuntime, caplog: py
     assert line.isprintable()
 
 
+@pytest.mark.slow
 async def test_a_handler_that_cancels_its_run_causes_no_warning(
     make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture
 ) -> None:

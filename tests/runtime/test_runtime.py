@@ -52,6 +52,7 @@ async def test_a_dispatch_needs_an_open_runtime(make_runtime: MakeRuntime) -> No
         await echo.dispatch(Work())
 
 
+@pytest.mark.slow
 async def test_dispatch_chooses_the_open_runtime_that_has_the_job(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo, namespace="one") as first, make_runtime(wait_long, namespace="two") as second:
         assert await (await echo.dispatch(Work(n=1))).result(timeout=60) == 1
@@ -64,6 +65,7 @@ async def test_dispatch_chooses_the_open_runtime_that_has_the_job(make_runtime: 
         assert (await second.runs.get(handle.id)).job == "test:unknown"
 
 
+@pytest.mark.slow
 async def test_runtime_can_reopen_on_another_event_loop(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
@@ -124,6 +126,7 @@ async def test_unknown_queue_error_suggests_the_closest_name(make_runtime: MakeR
         assert {queue.name for queue in await runtime.queues.list()} >= {"bulk", "echo"}
 
 
+@pytest.mark.slow
 async def test_concurrent_dispatches_with_one_idempotency_key_create_one_run(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         handles = await asyncio.gather(*(echo.dispatch(Work(n=1), idempotency_key="k") for _ in range(50)))
@@ -154,6 +157,7 @@ async def test_dispatch_many_is_atomic_and_identifies_the_invalid_envelope(make_
         assert await runtime.dispatch_many([]) == []
 
 
+@pytest.mark.slow
 async def test_a_run_in_the_callers_transaction_exists_if_it_commits(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         async with AsyncSession(runtime.store.engine) as session:
@@ -166,6 +170,7 @@ async def test_a_run_in_the_callers_transaction_exists_if_it_commits(make_runtim
             await runtime.runs.get(rolled_back.id)
 
 
+@pytest.mark.slow
 async def test_rejects_transaction_on_another_database(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     url = f"sqlite+aiosqlite:///{tmp_path}/other.db"
     async with make_runtime(echo):
@@ -181,6 +186,7 @@ async def test_rejects_transaction_on_another_database(make_runtime: MakeRuntime
         await other.dispose()
 
 
+@pytest.mark.slow
 async def test_a_synchronous_session_works_too(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(echo) as runtime:
         engine = create_engine(f"sqlite:///{tmp_path}/runs.db")
@@ -199,6 +205,7 @@ async def test_a_synchronous_session_works_too(make_runtime: MakeRuntime, tmp_pa
             await echo.dispatch(Work(), tx="nonsense")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_dispatch_sync_from_threads_only(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
         handle = await asyncio.to_thread(echo.dispatch_sync, Work(n=6))
@@ -232,6 +239,7 @@ async def test_perform_envelope_runs_inline(make_runtime: MakeRuntime) -> None:
         await runtime.perform_envelope(echo.envelope(Work()))
 
 
+@pytest.mark.slow
 async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
         delayed = await echo.dispatch(Work(n=1), delay=0.3)
@@ -251,6 +259,7 @@ async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> N
     assert second.claimed_at >= at
 
 
+@pytest.mark.slow
 async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> None:
     order: list[int] = []
 
@@ -268,6 +277,7 @@ async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> No
     assert order == [9, 99, 4, 1]
 
 
+@pytest.mark.slow
 async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         await runtime.queues.pause("echo")
@@ -277,6 +287,7 @@ async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> 
         assert (await handle.run()).expired_at is not None
 
 
+@pytest.mark.slow
 async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait_long, queues={"waiting": 1}) as runtime:
         await runtime.queues.pause("waiting", reason="maintenance")
@@ -297,6 +308,7 @@ async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) 
         await until(lambda: runtime.statistics()["waiting"].concurrency == 1)
 
 
+@pytest.mark.slow
 async def test_shutdown_finishes_short_runs_and_releases_the_rest(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
     started: list[str] = []
@@ -418,6 +430,7 @@ async def test_managing_runs(make_runtime: MakeRuntime) -> None:
             await handles[4].result(timeout=0.1)
 
 
+@pytest.mark.slow
 async def test_events_stream_until_the_run_finishes(make_runtime: MakeRuntime) -> None:
     progress_seen = asyncio.Event()
 
@@ -445,6 +458,7 @@ async def test_events_stream_until_the_run_finishes(make_runtime: MakeRuntime) -
     assert "progress" in events
 
 
+@pytest.mark.slow
 async def test_results_are_awaited_across_processes(make_runtime: MakeRuntime) -> None:
     other = make_runtime(echo)
     async with make_runtime(echo), other.client():
@@ -525,6 +539,7 @@ async def test_built_envelope_is_revalidated_only_if_copied_or_changed(make_runt
                     await dispatch
 
 
+@pytest.mark.slow
 async def test_closing_leaks_no_tasks_or_threads(make_runtime: MakeRuntime) -> None:
     await asyncio.sleep(0)
     tasks = len(asyncio.all_tasks())
@@ -589,6 +604,7 @@ def _dispatch_into(results: Any, store: str) -> None:
         results.put(str(error))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_a_forked_process_opens_its_own_runtime(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     forking = multiprocessing.get_context("fork")
@@ -611,6 +627,7 @@ async def test_a_forked_process_opens_its_own_runtime(make_runtime: MakeRuntime,
         assert await (await echo.dispatch(Work(n=2))).result(timeout=60) == 2
 
 
+@pytest.mark.slow
 async def test_run_dispatched_by_a_handler_is_its_child(make_runtime: MakeRuntime) -> None:
     @aj.job("test:parent", queue="echo")
     async def parent() -> list[str]:

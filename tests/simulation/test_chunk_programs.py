@@ -20,6 +20,7 @@ STATE_WHEN_ALONE = {"": "succeeded", "log": "succeeded", "cancel": "canceled"}
 FAULTS = ["log", "own", "raise", "fail", "cancel", "skip"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("isolation", [None, "process"])
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 async def test_runs_end_as_they_would_alone(

@@ -81,11 +81,13 @@ async def run_scenario(store: str, seed: int) -> None:
             assert attempts == [key.attempts for key in keys], f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_attempts_match_the_model(every_url: str, seed: int) -> None:
     await run_scenario(every_url, seed)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("method", ["start", "sweep"])
 async def test_seeded_fault_is_detected(sqlite_url: str, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     def skip(*args: object, **kwargs: object) -> None: ...

@@ -281,6 +281,7 @@ def _settings(examples: int) -> settings:
     return settings(max_examples=examples, phases=phases, database=None, deadline=None, suppress_health_check=checks)
 
 
+@pytest.mark.slow
 def test_small_sample_of_programs_matches_reference(sqlite_url: str) -> None:
     _play(sqlite_url, 0, 10)
 

@@ -51,6 +51,7 @@ def simulate_many() -> None:
         simulate(Random(seed))
 
 
+@pytest.mark.slow
 def test_reader_ends_up_with_the_values_of_the_surviving_calls() -> None:
     simulate_many()
 

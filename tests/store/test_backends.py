@@ -71,6 +71,7 @@ def test_scan_detects_database_specific_code(source: str) -> None:
     assert list(find_database_references(source))
 
 
+@pytest.mark.slow
 def test_only_a_backend_names_its_database() -> None:
     references = {
         path.relative_to(PACKAGE).as_posix(): set(find_database_references(path.read_text(encoding="utf-8")))
@@ -80,6 +81,7 @@ def test_only_a_backend_names_its_database() -> None:
     assert {module: names for module, names in references.items() if names} == ALLOWED
 
 
+@pytest.mark.slow
 def test_loading_the_backends_imports_no_driver_or_dialect() -> None:
     code = "import sys, actorjobs, actorjobs._store.backends.external; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()

@@ -167,6 +167,7 @@ async def runtime(sqlite_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.
         runtimes.clear()
 
 
+@pytest.mark.slow
 async def test_sqlite_has_only_blobs_in_binary_columns(
     runtime: aj.Runtime, clock: aj.VirtualClock, sqlite_url: str
 ) -> None:

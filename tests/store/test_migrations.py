@@ -57,6 +57,7 @@ async def test_runtimes_in_different_threads_create_their_files(tmp_path: Path) 
     assert await asyncio.gather(*(asyncio.to_thread(asyncio.run, count_runs(name)) for name in "abc")) == [0, 0, 0]
 
 
+@pytest.mark.slow
 async def test_migrations_overlap_without_waiting_for_each_other(tmp_path: Path) -> None:
     both_started = threading.Barrier(2)
 

@@ -46,6 +46,7 @@ async def read_all_pages(store: Store, where: RunFilter, **options: Any) -> tupl
     raise AssertionError("Pagination did not terminate.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "timeout", [pytest.param(0.0, marks=pytest.mark.long), 60.0], ids=["no time budget", "long time budget"]
 )

@@ -368,6 +368,7 @@ def run_python(script: str, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 async def test_read_only_file_is_unavailable(store: Store, sqlite_url: str) -> None:
     await store.close()
     path = database_path(sqlite_url)
@@ -450,6 +451,7 @@ async def test_deleted_file_accepts_no_more_runs(stores: Stores, tmp_path: Path)
         await accepted(store, envelope())
 
 
+@pytest.mark.slow
 async def test_commit_by_another_process_notifies_listener(store: Store, sqlite_url: str) -> None:
     process = Inserter()
     notified = asyncio.Event()
@@ -481,6 +483,7 @@ async def test_listener_survives_closed_store(store: Store) -> None:
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 async def test_closed_store_keeps_no_file_open(stores: Stores, sqlite_url: str) -> None:
     for _ in range(20):
         store = await stores.opened(sqlite_url)

@@ -123,6 +123,7 @@ async def test_only_old_sockets_of_dead_workers_are_removed(stores: Stores, sqli
         assert {path.name for path in sockets(sqlite_url)} == {live.name, "binding"}
 
 
+@pytest.mark.slow
 async def test_worker_that_does_not_read_its_socket_never_blocks_a_writer(stores: Stores, sqlite_url: str) -> None:
     async with listening(await stores.opened(sqlite_url)) as notified:
         write_without_signal(sqlite_url)

@@ -42,6 +42,7 @@ async def test_live_late_and_reconnecting_readers(every_url: str) -> None:
                 run.read_stream(after=after)
 
 
+@pytest.mark.slow
 async def test_a_thousand_readers_share_paged_polls(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._model.streams.SEGMENT_BYTES", 0)
     poll = StreamStore.poll
@@ -60,6 +61,7 @@ async def test_a_thousand_readers_share_paged_polls(every_url: str, monkeypatch:
     assert len(sizes) < 30
 
 
+@pytest.mark.slow
 async def test_reader_does_not_wait_forever(make_runtime: MakeRuntime) -> None:
     async with make_runtime(plain) as runtime:
         failed = await plain.options(retry=aj.Retry(1)).dispatch(["a!"])
@@ -79,6 +81,7 @@ async def test_reader_does_not_wait_forever(make_runtime: MakeRuntime) -> None:
         await anext(readers[1])
 
 
+@pytest.mark.slow
 async def test_stream_is_private_to_its_tenant_and_namespace(make_runtime: MakeRuntime) -> None:
     class OwnTenant:
         async def allows(self, access: aj.Access) -> bool:
@@ -95,6 +98,7 @@ async def test_stream_is_private_to_its_tenant_and_namespace(make_runtime: MakeR
             await anext(runtime.runs.read_stream(run.id))
 
 
+@pytest.mark.slow
 async def test_stream_is_encrypted_rotated_exported_and_erased(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._store.admin.key_rotation.ROTATION_BATCH_SIZE", 1)
     old, new = aj.Keys.generate(), aj.Keys.generate()

@@ -47,6 +47,7 @@ async def check_retries(job: Any) -> None:
         await run.result(100)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [plain, durable])
 async def test_retries_and_checkpoints(every_url: str, job: Any) -> None:
     async with aj.Runtime(store=every_url, jobs=[job]):
@@ -65,6 +66,7 @@ async def test_step_retries_within_an_inline_attempt() -> None:
         await check_retries(durable)
 
 
+@pytest.mark.slow
 async def test_class_job(make_runtime: MakeRuntime) -> None:
     class Greeting(BaseModel):
         text: str
@@ -94,6 +96,7 @@ async def sleepy(ctx: aj.DurableContext) -> None:
         await ctx.write_stream("e")
 
 
+@pytest.mark.slow
 async def test_resumed_handler_and_its_branches_repeat_nothing(url: str) -> None:
     async with JobHarness(sleepy, store=url) as harness:
         run = await sleepy.dispatch()
@@ -109,6 +112,7 @@ async def test_fake_context_records_the_stream() -> None:
     assert ctx.stream[1] == aj.StreamEntry(2, "plan", "b")
 
 
+@pytest.mark.slow
 async def test_new_generation_appends(make_runtime: MakeRuntime) -> None:
     @aj.job("streams:generations")
     async def generations(ctx: aj.DurableContext, left: int) -> None:
@@ -125,6 +129,7 @@ async def read_shown(run: aj.RunHandle[Any]) -> list[Any]:
     return [entry.value for entry in apply_resets([entry async for entry in run.read_stream()])]
 
 
+@pytest.mark.slow
 async def test_reset_leaves_earlier_values_in_place(make_runtime: MakeRuntime) -> None:
     @aj.job("streams:chat", retry_delay=0)
     async def chat(ctx: aj.DurableContext, turn: int) -> None:
@@ -145,6 +150,7 @@ async def test_reset_leaves_earlier_values_in_place(make_runtime: MakeRuntime) -
         assert await read(run) == "question 1answer 1question 2answer 2partial<"
 
 
+@pytest.mark.slow
 async def test_retry_from_a_step_without_values_keeps_the_order(make_runtime: MakeRuntime) -> None:
     totals = iter(range(3))
 
@@ -182,6 +188,7 @@ async def test_reader_keeps_its_slot_while_it_handles_a_value(make_runtime: Make
         assert await (await relay.dispatch()).result(100) == [False, False]
 
 
+@pytest.mark.slow
 async def test_operator_retry_and_replay(every_url: str) -> None:
     letters = iter("wxyz")
 
@@ -205,6 +212,7 @@ async def test_operator_retry_and_replay(every_url: str) -> None:
         assert await read(await replay.replay()) == "azbc"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("method", ["complete_in", "record_step_in"])
 @pytest.mark.parametrize("clock", [aj.SystemClock, aj.VirtualClock])
 async def test_values_are_stored_when_a_transaction_commits(
@@ -252,6 +260,7 @@ async def test_flush_does_not_conflict_with_a_snapshot(postgres_url: str) -> Non
         assert await read(run) == "ab"
 
 
+@pytest.mark.slow
 async def test_values_are_stored_before_their_step_or_checkpoint(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +280,7 @@ async def test_values_are_stored_before_their_step_or_checkpoint(
         assert await (await count.dispatch()).result(100) == [1, 2]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("method", ["append", "load", "poll"])
 async def test_lost_response(every_url: str, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     monkeypatch.setattr("actorjobs._worker.streams.writer.RETRY_SECONDS", 0)

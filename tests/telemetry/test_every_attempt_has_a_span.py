@@ -44,6 +44,7 @@ async def scripted(ctx: aj.JobContext, actions: list[str]) -> None:
             return
 
 
+@pytest.mark.slow
 @given(scenarios=st.lists(st.tuples(st.lists(ACTIONS, min_size=1, max_size=4), st.booleans()), min_size=1, max_size=4))
 @settings(max_examples=15)
 def test_spans_match_recorded_attempts(scenarios: list[tuple[list[str], bool]], sqlite_template: Path) -> None:

@@ -195,6 +195,7 @@ def test_worker_writes_one_json_object_per_line(tmp_path: Path, processes: list[
     assert (len(entry["trace_id"]), len(entry["span_id"])) == (32, 16)
 
 
+@pytest.mark.slow
 def test_unknown_log_format_is_rejected(tmp_path: Path) -> None:
     completed = Shell(tmp_path)("worker", "--log-format", "xml")
     assert completed.returncode == 2

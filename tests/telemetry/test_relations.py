@@ -65,6 +65,7 @@ def _clear_seen() -> None:
     SEEN.clear()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("job", "is_parent", "links"),
     [
@@ -104,6 +105,7 @@ async def test_runtime_default_sets_the_trace_relation(traces: Traces, sqlite_ur
     assert [span.parent is None for span in process_spans(traces.spans)] == [True, False]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("member", ["", "actorjobs=none,", f"actorjobs=parent;replay_of:{TRACEPARENT},"])
 @pytest.mark.parametrize("default", [None, "link"])
 async def test_incoming_tracestate_cannot_set_the_relation(
@@ -169,6 +171,7 @@ async def test_only_other_vendors_tracestate_reaches_the_handler(traces: Traces,
     assert states == ["vendor=x"]
 
 
+@pytest.mark.slow
 async def test_baggage_is_propagated_unless_too_large(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, pay):
         for value, delay in (("gold", None), ("gold", 0.001), ("x" * 9000, None)):
@@ -244,6 +247,7 @@ OTHERS = st.dictionaries(TOKENS.filter("actorjobs".__ne__), TOKENS, max_size=40)
 )
 
 
+@pytest.mark.slow
 @given(member=MEMBERS, others=OTHERS)
 def test_tracestate_member_round_trips(member: Member, others: str) -> None:
     text = tracestate.with_member(others, member)
@@ -256,6 +260,7 @@ def test_tracestate_member_round_trips(member: Member, others: str) -> None:
     assert TraceState.from_header([text]).get("actorjobs") is not None
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60) | st.text(max_size=40).map("actorjobs={}".format))
 def test_malformed_tracestate_is_tolerated(text: str) -> None:
     assert tracestate.read_member(text).relation in (None, "parent", "link", "none")

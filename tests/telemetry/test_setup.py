@@ -113,6 +113,7 @@ def test_resource_identifies_the_service_and_instance() -> None:
     )
 
 
+@pytest.mark.slow
 def test_metric_reader_needs_no_exporter() -> None:
     before = "from opentelemetry.sdk.metrics.export import InMemoryMetricReader"
     report = run_configure(before, ", readers=[InMemoryMetricReader()]")
@@ -145,6 +146,7 @@ def test_invalid_exporter_does_not_disable_other_readers(variables: dict[str, st
     assert message in line
 
 
+@pytest.mark.slow
 def test_unknown_propagator_logs_one_line() -> None:
     before = (
         "from actorjobs.telemetry._tracing.propagation import propagator; print(propagator().fields, file=sys.stderr)"
@@ -155,6 +157,7 @@ def test_unknown_propagator_logs_one_line() -> None:
     assert "baggage" in fields
 
 
+@pytest.mark.slow
 def test_propagator_set_later_is_used() -> None:
     before = (
         "from opentelemetry import propagate; from opentelemetry.baggage import propagation; "
@@ -165,6 +168,7 @@ def test_propagator_set_later_is_used() -> None:
     assert run_configure(before)["log"] == ["W3CBaggagePropagator"]
 
 
+@pytest.mark.slow
 def test_unknown_exporter_logs_one_line() -> None:
     report = run_configure(OTEL_TRACES_EXPORTER="zipkin9")
     [line] = report["log"]

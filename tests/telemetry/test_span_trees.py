@@ -168,6 +168,7 @@ async def test_two_retries(traces: Traces, sqlite_url: str) -> None:
     assert "in flaky" in str(attributes["exception.stacktrace"])
 
 
+@pytest.mark.slow
 async def test_steps(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, stepwise):
         run = await stepwise.dispatch(Mail())
@@ -357,6 +358,7 @@ async def test_failed_dispatch(traces: Traces, sqlite_url: str) -> None:
     assert traces.tree == ["send mail", "send mail ERROR(IdempotencyConflict)"]
 
 
+@pytest.mark.slow
 async def test_worker_lost_on_the_first_attempt(traces: Traces, sqlite_url: str, stores: Stores) -> None:
     async with traces.runtime(sqlite_url, mail).client():
         run = await mail.dispatch(Mail())
@@ -381,6 +383,7 @@ async def test_worker_lost_on_the_first_attempt(traces: Traces, sqlite_url: str,
     assert [lost.span_id, succeeded.span_id] == [f"{span.context.span_id:016x}" for span in (first, second)]
 
 
+@pytest.mark.slow
 async def test_worker_lost_on_a_retry(traces: Traces, sqlite_url: str, stores: Stores) -> None:
     async with traces.runtime(sqlite_url, late) as runtime:
         run = await late.dispatch(Mail(), tenant="acme")

@@ -23,6 +23,7 @@ HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"
 """The SHA-256 digest of dist/htmx.min.js in htmx.org 4.0.1 on npm."""
 
 
+@pytest.mark.slow
 async def test_unauthenticated_requests_get_the_sign_in_page(shop: Shop) -> None:
     del shop.browser.headers["authorization"]
     for path in ("/", "/runs", "/live", "/audit"):
@@ -51,6 +52,7 @@ async def test_expired_session_returns_to_the_page_without_applying_the_change(s
     assert 'name="to" value="/ops/jobs/"' in (await shop.post("/queues/orders/pause", 401)).text
 
 
+@pytest.mark.slow
 async def test_viewer_sees_no_payloads_and_changes_nothing(shop: Shop) -> None:
     run = await shop.finished_run(-1)
     shop.as_user("bob")
@@ -68,6 +70,7 @@ async def test_viewer_sees_no_payloads_and_changes_nothing(shop: Shop) -> None:
     assert (body["payload"], error["name"], error["message"], error["stack"]) == (None, "ValueError", "", "")
 
 
+@pytest.mark.slow
 async def test_tenant_user_sees_only_the_runs_of_that_tenant(shop: Shop) -> None:
     visible = await shop.finished_run(1, tenant="acme")
     other = await shop.finished_run(2, tenant="other")
@@ -87,6 +90,7 @@ async def test_tenant_user_sees_only_the_runs_of_that_tenant(shop: Shop) -> None
     assert (await shop.runtime.runs.get(dispatched.json()["id"])).tenant == "acme"
 
 
+@pytest.mark.slow
 async def test_run_page_reveals_nothing_about_other_tenants(shop: Shop) -> None:
     """This covers child runs and runs that hold the limit that the run is waiting for."""
     await shop.runtime.limits.set("job=shop:slow", concurrency=1)
@@ -109,6 +113,7 @@ async def test_run_page_reveals_nothing_about_other_tenants(shop: Shop) -> None:
     await other.cancel()
 
 
+@pytest.mark.slow
 async def test_blocked_run_does_not_name_a_dependency_of_another_tenant(shop: Shop) -> None:
     other = await order.options(tenant="x", delay=3600).dispatch(Order(id=1))
     waiting = await order.options(tenant="acme", after=other).dispatch(Order(id=2))
@@ -128,6 +133,7 @@ async def test_cross_origin_requests_are_rejected(shop: Shop) -> None:
     assert (await run.run()).state is aj.RunState.SCHEDULED
 
 
+@pytest.mark.slow
 async def test_every_response_has_a_strict_content_security_policy(shop: Shop) -> None:
     for path in ("/", "/static/app.js", "/api/v1/runs", "/nowhere"):
         headers = (await shop.browser.get(f"/ops/jobs{path}")).headers
@@ -135,6 +141,7 @@ async def test_every_response_has_a_strict_content_security_policy(shop: Shop) -
         assert "unsafe" not in headers["content-security-policy"]
 
 
+@pytest.mark.slow
 async def test_rejects_an_oversized_request_body(shop: Shop) -> None:
     run = await order.dispatch(Order(id=1), delay=60)
     assert "must not exceed" in (await shop.post(f"/runs/{run.id}/cancel", 413, reason="x" * 10_000_000)).text
@@ -167,6 +174,7 @@ def test_local_user_requires_a_loopback_host_and_no_proxy(host: str, is_local: b
     assert local_user(Request({"type": "http", "headers": headers})) is None
 
 
+@pytest.mark.slow
 async def test_can_be_mounted_in_fastapi_behind_a_proxy(shop: Shop) -> None:
     app = FastAPI()
     app.mount("/jobs", Dashboard(shop.runtime, authorize=lambda request: User(name="ann")))
@@ -210,6 +218,7 @@ def test_rejects_invalid_dashboard_options(shop: Shop) -> None:
         Dashboard(shop.runtime, authorize=local_user, trace_url="https://traces.test")
 
 
+@pytest.mark.slow
 async def test_payloads_are_redacted_without_the_application_or_a_worker(shop: Shop) -> None:
     run = await shop.finished_run(1)
     store = shop.runtime.store.url
@@ -231,6 +240,7 @@ def test_assets_are_small_and_htmx_is_unmodified() -> None:
     assert sha256((directory / "htmx-4.0.1.min.js").read_bytes()).hexdigest() == HTMX
 
 
+@pytest.mark.slow
 async def test_can_be_mounted_in_litestar(shop: Shop) -> None:
     mounted = Dashboard(shop.runtime, authorize=lambda request: User(name="ann"))
 

@@ -41,6 +41,7 @@ async def test_run_is_dispatched_inspected_and_replayed(shop: Shop) -> None:
     assert (await shop.runtime.runs.wait(new["id"], 60)).result["total"] == 8
 
 
+@pytest.mark.slow
 async def test_message_resumes_a_waiting_run(shop: Shop) -> None:
     run = await approve.dispatch()
     await call(shop, "POST", f"/runs/{run.id}/messages", 422, json={"name": ""})
@@ -78,6 +79,7 @@ async def test_counts_cover_only_runs_in_the_users_scope(shop: Shop) -> None:
     assert (await call(shop, "GET", "/counts"))["tenants"] == {"acme": 2}
 
 
+@pytest.mark.slow
 async def test_bulk_action_runs_in_the_background(shop: Shop) -> None:
     for number in range(4):
         await order.dispatch(Order(id=number), delay=60)
@@ -89,6 +91,7 @@ async def test_bulk_action_runs_in_the_background(shop: Shop) -> None:
     assert (operation["runs"], operation["total"], operation["error"]) == (4, 4, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["ann", "cat"])
 @pytest.mark.parametrize("q", [None, "", " \n", 'job:""', '""'])
 async def test_bulk_action_on_every_run_requires_confirmation(shop: Shop, user: str, q: str | None) -> None:
@@ -102,6 +105,7 @@ async def test_bulk_action_on_every_run_requires_confirmation(shop: Shop, user: 
     assert (await shop.runtime.runs.count_by_state())[aj.RunState.CANCELED] == 0
 
 
+@pytest.mark.slow
 async def test_confirmed_bulk_action_applies_to_every_run(shop: Shop) -> None:
     await order.dispatch(Order(id=1), delay=60)
     body = {"action": "cancel", "everything": True}
@@ -113,6 +117,7 @@ async def test_confirmed_bulk_action_applies_to_every_run(shop: Shop) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_queue_settings_can_be_updated(shop: Shop) -> None:
     queue = await call(shop, "PATCH", "/queues/orders", json={"is_paused": True, "reason": "full", "concurrency": 2})
     assert (queue["is_paused"], queue["concurrency"]) == (True, 2)
@@ -130,6 +135,7 @@ async def test_queues_report_ready_runs_for_autoscalers(shop: Shop) -> None:
     assert queue["oldest_age"] > 0
 
 
+@pytest.mark.slow
 async def test_limit_can_be_set_and_cleared(shop: Shop) -> None:
     body = {"key": "tenant=acme", "rate": 10, "per": 2.5, "reason": "too many"}
     limit = await call(shop, "PUT", "/limits", json=body)
@@ -139,6 +145,7 @@ async def test_limit_can_be_set_and_cleared(shop: Shop) -> None:
     assert await call(shop, "GET", "/limits") == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
@@ -161,6 +168,7 @@ async def test_errors_are_returned_as_problem_details(
     assert (await call(shop, method, path, status, content=body))["detail"]
 
 
+@pytest.mark.slow
 async def test_responses_match_the_openapi_document(shop: Shop) -> None:
     """Random requests that match the document never cause a server error."""
     document = await call(shop, "GET", "/openapi.json")
@@ -186,6 +194,7 @@ async def test_responses_match_the_openapi_document(shop: Shop) -> None:
                 check(response.json(), content["schema"] | {"components": document["components"]})
 
 
+@pytest.mark.slow
 async def test_openapi_descriptions_contain_no_docstring_syntax(shop: Shop) -> None:
     schemas = (await call(shop, "GET", "/openapi.json"))["components"]["schemas"]
     for name, schema in schemas.items():

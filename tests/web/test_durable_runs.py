@@ -125,6 +125,7 @@ async def test_steps_are_shown_with_their_secrets_redacted(users: Users) -> None
     assert [value for value in (CARD, SECRET, TOKEN, "<script>alert") if value in html] == []
 
 
+@pytest.mark.slow
 async def test_viewer_sees_no_values(users: Users) -> None:
     shipment = await ship.dispatch(Order(id=1))
     await wait_until_blocked(users, shipment, "export")
@@ -136,6 +137,7 @@ async def test_viewer_sees_no_values(users: Users) -> None:
     assert [value for value in ('"total"', "paid with", '"page"', "no route", "fragile") if value in text] == []
 
 
+@pytest.mark.slow
 async def test_support_user_answers_an_approval_only_with_the_send_permission(users: Users) -> None:
     run = await refund.dispatch()
     await wait_until_blocked(users, run, "wait_for(approval)")
@@ -160,6 +162,7 @@ async def test_support_user_answers_an_approval_only_with_the_send_permission(us
     assert (entry.principal, entry.via, entry.target) == ("eve", "dashboard", f"message approval to run {run.id}")
 
 
+@pytest.mark.slow
 async def test_outdated_form_does_not_answer_the_next_wait(users: Users) -> None:
     run = await refund.dispatch()
     await wait_until_blocked(users, run, "wait_for(approval)")
@@ -171,6 +174,7 @@ async def test_outdated_form_does_not_answer_the_next_wait(users: Users) -> None
     assert await run.result(timeout=60) == [1, 3]
 
 
+@pytest.mark.slow
 async def test_untyped_message_is_redacted_by_the_type_that_the_handler_expects(users: Users) -> None:
     shop = users.shop
     run = await untyped.dispatch()
@@ -188,6 +192,7 @@ async def test_untyped_message_is_redacted_by_the_type_that_the_handler_expects(
     assert SIGNATURE[::-1] not in text
 
 
+@pytest.mark.slow
 async def test_canceling_run_can_be_forced_to_stop(users: Users) -> None:
     shop = users.shop
     run = await saga.dispatch()
@@ -202,6 +207,7 @@ async def test_canceling_run_can_be_forced_to_stop(users: Users) -> None:
     assert (await run.run()).state == "canceled"
 
 
+@pytest.mark.slow
 async def test_children_are_canceled_only_within_the_scope(users: Users) -> None:
     runs = users.shop.runtime.runs
     run = await saga.dispatch()
@@ -217,6 +223,7 @@ async def test_children_are_canceled_only_within_the_scope(users: Users) -> None
     assert (await runs.wait(child.id, 60)).state == "canceled"
 
 
+@pytest.mark.slow
 async def test_generation_is_shown(users: Users) -> None:
     run = await pages.dispatch(1)
     await run.result(timeout=60)
@@ -225,6 +232,7 @@ async def test_generation_is_shown(users: Users) -> None:
     assert "continued as new generation: 2" in text
 
 
+@pytest.mark.slow
 async def test_secret_of_a_step_is_redacted_from_the_result_of_the_run(users: Users) -> None:
     run = await receipt.dispatch()
     assert await run.result() == f"paid with {CARD}"

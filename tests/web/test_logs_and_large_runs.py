@@ -70,6 +70,7 @@ async def test_logs_need_the_payloads_permission_and_the_tenant(shop: Shop) -> N
     await shop.text(path, 404)
 
 
+@pytest.mark.slow
 async def test_stream_is_redacted_and_needs_the_payloads_permission(shop: Shop) -> None:
     run = await summarize.dispatch()
     await run.result(100)
@@ -88,6 +89,7 @@ async def test_stream_hides_secrets_from_meta_deltas_and_earlier_generations(sho
     assert [text for text in (SECRET[5:], "key-from-meta", "second-half") if text in page] == []
 
 
+@pytest.mark.slow
 async def test_large_payload_is_accepted_but_not_listed(shop: Shop) -> None:
     body = {"job": "docs:convert", "payload": {"text": "x" * 2_100_000}}
     run_id = (await shop.browser.post("/ops/jobs/api/v1/runs", json=body)).json()["id"]

@@ -74,6 +74,7 @@ async def test_dispatcher_reads_the_state_and_redacted_result(api: Api) -> None:
     assert history[0].detail == {"by": "shop"}
 
 
+@pytest.mark.slow
 async def test_retry_keeps_access_and_replay_grants_none(api: Api) -> None:
     run_id = await api.dispatch("shop", "shop:order", {"id": -1})
     await api.runtime.runs.wait(run_id, 60)
@@ -109,6 +110,7 @@ async def test_duplicate_dispatch_grants_no_access(api: Api, job: str, payload: 
     assert await api.readers(run_id) == ["shop"]
 
 
+@pytest.mark.slow
 async def test_replaced_run_belongs_to_neither_dispatcher(api: Api) -> None:
     async def dispatch(user: str, key: int) -> str:
         if user == "code":

@@ -21,8 +21,8 @@ from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.lease import new_worker
 from actorjobs.web import Dashboard, Tokens
 from actorjobs.web import _cache as cache_module
-from actorjobs.web._cache import SLOW_SECONDS
 from actorjobs.web._auth.permissions import local_user
+from actorjobs.web._cache import SLOW_SECONDS
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages.jobs import success_rate
 from tests.store.conformance.support import envelope
@@ -75,6 +75,7 @@ async def wait_for_operation(shop: Shop, location: str) -> str:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("path", PAGES)
 async def test_every_page_renders_with_and_without_runs(shop: Shop, path: str) -> None:
     await shop.text(path)
@@ -92,6 +93,7 @@ def test_success_rate_never_rounds_up_to_one() -> None:
     assert [success_rate(*counts) for counts in ((9999, 1), (3, 1), (5, 0), (0, 0))] == [0.999, 0.75, 1, None]
 
 
+@pytest.mark.slow
 async def test_run_page_collapses_older_errors_and_events(shop: Shop) -> None:
     @aj.job("shop:stubborn", queue="orders", retry=aj.Retry(attempts=15, backoff=aj.Fixed(0)))
     async def stubborn(ctx: aj.JobContext) -> None:
@@ -105,12 +107,14 @@ async def test_run_page_collapses_older_errors_and_events(shop: Shop) -> None:
     assert all(f'id="attempt-{number}"' in text for number in range(1, 15))
 
 
+@pytest.mark.slow
 async def test_small_batch_gets_a_small_chart(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=1))
     assert 'viewBox="0 0 357 9"' in await shop.text(f"/batches/{batch.id}")
 
 
+@pytest.mark.slow
 async def test_nested_batches_link_to_each_other(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as outer:
         await outer.dispatch(order, Order(id=1))
@@ -123,6 +127,7 @@ async def test_nested_batches_link_to_each_other(shop: Shop) -> None:
     assert f'href="/ops/jobs/batches/{outer.id}">letters</a>' in await shop.text(f"/batches/{inner.id}")
 
 
+@pytest.mark.slow
 async def test_message_can_be_sent_from_the_run_page(shop: Shop) -> None:
     run = await approve.dispatch()
     await becomes(lambda: is_suspended(run))
@@ -140,6 +145,7 @@ async def is_suspended(run: aj.RunHandle[Any]) -> bool:
     return (await run.run()).state == "scheduled"
 
 
+@pytest.mark.slow
 async def test_run_page_shows_the_error_but_no_secrets(shop: Shop) -> None:
     run = await shop.finished_run(-7, tags=["two words", MARKUP], tenant="acme")
     text = await shop.text(f"/runs/{run.id}")
@@ -150,6 +156,7 @@ async def test_run_page_shows_the_error_but_no_secrets(shop: Shop) -> None:
     assert (MARKUP in text, SECRET in text) == (False, False)
 
 
+@pytest.mark.slow
 async def test_run_lists_show_why_runs_are_waiting(shop: Shop) -> None:
     await shop.runtime.queues.pause("slow")
     run = await slow.dispatch()
@@ -178,6 +185,7 @@ async def test_no_secret_leaves_the_server(shop: Shop) -> None:
         assert expected in await shop.text("/runs/bulk", 422, action="replay", scope="all", q=search)
 
 
+@pytest.mark.slow
 async def test_search_does_not_reveal_whether_a_secret_matches(shop: Shop) -> None:
     """Neither the results nor the cursor may help to guess a secret."""
     visible = [await order.dispatch(Order(id=n, email="ann@shop.test"), delay=60) for n in range(2)]
@@ -205,6 +213,7 @@ async def test_search_does_not_reveal_whether_a_secret_matches(shop: Shop) -> No
     assert listed == [run.id for run in reversed(visible)]
 
 
+@pytest.mark.slow
 async def test_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
     run = await shop.runtime.dispatch(shop.runtime.envelope("shop:order", PAYLOAD))
     payload = (await shop.runtime.runs.wait(run.id, 60)).payload
@@ -241,6 +250,7 @@ async def test_search_finds_matching_runs(shop: Shop) -> None:
     assert response.headers["location"] == f"/ops/jobs/runs/{paid.id}"
 
 
+@pytest.mark.slow
 async def test_text_search_counts_runs_if_all_fit_on_the_page(shop: Shop) -> None:
     for number in (1042, 1043, -1042):
         await shop.finished_run(number)
@@ -249,6 +259,7 @@ async def test_text_search_counts_runs_if_all_fit_on_the_page(shop: Shop) -> Non
     assert states == "All2deadletter1succeeded1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -268,6 +279,7 @@ async def test_rejects_invalid_searches(shop: Shop, query: dict[str, str], expec
     assert expected in await shop.text("/runs", 422, **query)
 
 
+@pytest.mark.slow
 async def test_empty_result_explains_unknown_filters(shop: Shop) -> None:
     await shop.finished_run(1)
     for search, note in {
@@ -281,6 +293,7 @@ async def test_empty_result_explains_unknown_filters(shop: Shop) -> None:
     assert json.loads(await shop.text("/api/v1/runs", q="id:1"))["notes"] == []
 
 
+@pytest.mark.slow
 async def test_bulk_field_search_matches_only_visible_fields(shop: Shop) -> None:
     """Hidden fields can contain secrets, which the number of matches would leak."""
     await shop.runtime.store.dispatches.insert([envelope(payload={"card": {"digits": 1234}})])  # An unknown job.
@@ -306,6 +319,7 @@ async def test_bulk_field_search_matches_only_visible_fields(shop: Shop) -> None
         assert expected in await shop.text("/runs/bulk", 422, action="cancel", scope="all", q=search), search
 
 
+@pytest.mark.slow
 async def test_run_list_is_paginated(shop: Shop) -> None:
     await shop.runtime.dispatch_many([order.envelope(Order(id=n), delay=60) for n in range(60)])
     first = await shop.text("/runs")
@@ -339,6 +353,7 @@ async def test_single_run_can_be_changed(shop: Shop) -> None:
     assert "a mistake" in log
 
 
+@pytest.mark.slow
 async def test_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> None:
     run = await shop.finished_run(-4)
     page = await shop.text(f"/runs/{run.id}/edit")
@@ -381,6 +396,7 @@ async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -
     assert "Unknown action" in await shop.text("/runs/bulk", 422, action="paint", scope="all")
 
 
+@pytest.mark.slow
 async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
     """Guard against regular expressions with quadratic running time."""
     digits = "0123456789abcdef" * 12_000
@@ -392,6 +408,7 @@ async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
     assert "at most 4,000 characters" in await shop.text("/runs", 422, q="token" * 1000)
 
 
+@pytest.mark.slow
 async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     run = await shop.finished_run(-1)
     await shop.post(f"/runs/{run.id}/replay", replayed="")
@@ -403,6 +420,7 @@ async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     await shop.post(f"/runs/{run.id}/replay", replayed=replay_id)  # The reloaded page sends this ID.
 
 
+@pytest.mark.slow
 async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) -> None:
     for number in range(9):
         await order.dispatch(Order(id=number), delay=60)
@@ -430,6 +448,7 @@ async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) 
     assert (await shop.runtime.runs.count_by_state())[aj.RunState.SCHEDULED] > 0
 
 
+@pytest.mark.slow
 async def test_error_group_is_replayed(shop: Shop) -> None:
     for number in (-10, -11):
         await shop.finished_run(number)
@@ -477,6 +496,7 @@ async def test_queues_are_paused_resumed_and_scaled(shop: Shop) -> None:
     assert "Unknown queue" in (await shop.post("/queues/nowhere/pause", 404)).text
 
 
+@pytest.mark.slow
 async def test_run_is_dispatched_from_the_job_form(shop: Shop) -> None:
     fields: dict[str, Any] = {"field.json.id": "9", "field.text.email": "x"}
     assert "id" in (await shop.post("/jobs/shop:order", 422)).text
@@ -496,6 +516,7 @@ async def test_schedules_are_paused_and_run(shop: Shop) -> None:
     assert (await shop.runtime.runs.wait(run, 60)).result["total"] == 8
 
 
+@pytest.mark.slow
 async def test_workers_page_shows_running_runs_and_loop_lag(shop: Shop) -> None:
     run = await slow.dispatch()
     while (await run.run()).state is not aj.RunState.RUNNING:
@@ -505,6 +526,7 @@ async def test_workers_page_shows_running_runs_and_loop_lag(shop: Shop) -> None:
     assert re.search(r"max event loop lag \d+ ms", page)
 
 
+@pytest.mark.slow
 async def test_dead_worker_is_inactive_before_it_is_declared_dead(tmp_path: Path) -> None:
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow])
     site = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
@@ -518,6 +540,7 @@ async def test_dead_worker_is_inactive_before_it_is_declared_dead(tmp_path: Path
         assert "No worker is consuming queue slow" in (await browser.get("/")).text
 
 
+@pytest.mark.slow
 async def test_open_pages_are_notified_of_changes(shop: Shop) -> None:
     events = ChangeFeed(shop.runtime, list).stream()  # A test client would buffer the response.
     assert b"connected" in await anext(events)
@@ -546,6 +569,7 @@ async def suspended_run(shop: Shop) -> AsyncGenerator[aj.RunHandle[bool]]:
         yield run
 
 
+@pytest.mark.slow
 async def test_suspended_run_is_shown_as_waiting_for_its_message(shop: Shop, suspended_run: aj.RunHandle[bool]) -> None:
     page = await visible_text(shop, f"/runs/{suspended_run.id}")
     assert f'{suspended_run.id} shop:review Waiting for "decision"' in page
@@ -559,6 +583,7 @@ async def test_suspended_run_is_shown_as_waiting_for_its_message(shop: Shop, sus
         assert "snoozed" not in text.lower()
 
 
+@pytest.mark.slow
 async def test_resumption_is_not_shown_as_a_second_attempt(shop: Shop, suspended_run: aj.RunHandle[bool]) -> None:
     await shop.post(f"/runs/{suspended_run.id}/messages", name="decision", value="true")
     assert await suspended_run.result(timeout=60) is True

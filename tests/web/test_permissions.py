@@ -44,6 +44,7 @@ def users(shop: Shop) -> Users:
     return Users(shop.runtime)
 
 
+@pytest.mark.slow
 async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: Users) -> None:
     dead = (await shop.finished_run(-1)).id
     later = (await approve.options(delay=3600).dispatch()).id
@@ -84,6 +85,7 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
         assert (await users.request(method, path, body)).status_code != 403, path
 
 
+@pytest.mark.slow
 async def test_support_role_can_replay_but_not_pause_or_delete(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(-1)
     support = users.switch(role="support")
@@ -96,6 +98,7 @@ async def test_support_role_can_replay_but_not_pause_or_delete(shop: Shop, users
     ]
 
 
+@pytest.mark.slow
 async def test_buttons_are_shown_only_with_their_permission(shop: Shop, users: Users) -> None:
     dead = await shop.finished_run(-1)
     later = await order.dispatch(Order(id=1), delay=3600)
@@ -126,6 +129,7 @@ async def test_buttons_are_shown_only_with_their_permission(shop: Shop, users: U
         assert {"".join(groups) for groups in button.findall(pages)} == {*expected.split()}, permissions
 
 
+@pytest.mark.slow
 async def test_revealing_secrets_is_explicit_and_audited(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(-1, tenant="acme")
     admin = users.switch(role="admin")
@@ -171,6 +175,7 @@ async def foreign(order: Order) -> None:
 SCOPES = {"tenants": ["acme", "other"], "queues": ["orders"], "jobs": ["shop:order"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SCOPES)
 async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, kind: str) -> None:
     """Try every route against a run that is out of scope only in the `kind` dimension."""
@@ -236,6 +241,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         assert [run.id for run in await runtime.runs.list()] == [other.id]
 
 
+@pytest.mark.slow
 async def test_schedules_show_their_tenant_and_are_deleted_within_the_scope(runs_url: str) -> None:
     declared = aj.Schedule("declared", job=order.envelope(Order(id=1), tenant="acme"), cron="@yearly")
     async with aj.Runtime(store=runs_url, jobs=[order], schedules=[declared], grace=0) as runtime:
@@ -259,6 +265,7 @@ async def test_schedules_show_their_tenant_and_are_deleted_within_the_scope(runs
         assert (entry.principal, entry.via, entry.target, entry.tenant) == ("eve", "api", "schedule daily:acme", "acme")
 
 
+@pytest.mark.slow
 async def test_live_updates_reveal_nothing_about_other_runs(
     shop: Shop, users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,6 +319,7 @@ async def test_queue_scope_gives_no_access_to_other_jobs_or_runs(runs_url: str) 
         assert [entry.target for entry in await runtime.audit.list()] == [f"run {run.id} of pay:out"]
 
 
+@pytest.mark.slow
 async def test_empty_scope_contains_no_runs(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(1, tenant="acme")
     assert run.id not in await users.switch(tenants=[]).text("/runs")

@@ -43,6 +43,7 @@ def test_secret_in_a_key_is_redacted_and_survives_an_edit() -> None:
     }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("knows_job", [True, False])
 @pytest.mark.parametrize("field", ["iban", "payload.iban"])
 async def test_counts_do_not_leak_secrets_without_a_worker(sqlite_url: str, field: str, knows_job: bool) -> None:

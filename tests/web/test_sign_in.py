@@ -58,6 +58,7 @@ async def test_neither_cookie_nor_store_contains_credentials(shop: Shop) -> None
     assert {await status(site, guess) for guess in (ANN["token"], row.digest, row.token_mac, "mine")} == {401}
 
 
+@pytest.mark.slow
 async def test_session_expires_after_its_lifetime(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(clock=clock).client() as runtime:
@@ -87,6 +88,7 @@ async def test_session_reflects_changes_to_its_token(shop: Shop, tmp_path: Path)
         assert await status(site, session_id) == 401
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("headers", "is_secure"),
     [
@@ -118,6 +120,7 @@ async def test_invalid_tokens_are_throttled_and_logged(shop: Shop, caplog: pytes
     assert "a-guess" not in caplog.text + str(entries)
 
 
+@pytest.mark.slow
 async def test_flood_of_invalid_tokens_is_bounded_and_causes_no_lockout(
     shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +144,7 @@ async def test_flood_of_invalid_tokens_is_bounded_and_causes_no_lockout(
     await asyncio.wait(flood)
 
 
+@pytest.mark.slow
 async def test_application_login_works_alongside_tokens(shop: Shop) -> None:
     def authorize(request: Request) -> User | None:
         return User(name="dan", role="viewer") if request.headers.get("authorization") == "Bearer its-own" else None

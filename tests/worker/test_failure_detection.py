@@ -126,6 +126,7 @@ async def test_wall_clock_jumps_do_not_lose_runs(fleet: Fleet) -> None:
     assert [worker.lost for worker in fleet.workers] == [[]] * 3
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("step", [0, 20, 600, -600])
 async def test_dead_worker_is_detected_within_twenty_seconds_despite_clock_jumps(fleet: Fleet, step: float) -> None:
     await fleet.pass_time(20)
@@ -137,6 +138,7 @@ async def test_dead_worker_is_detected_within_twenty_seconds_despite_clock_jumps
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [3, 15, 60])
 async def test_worker_is_judged_by_its_own_lease(fleet: Fleet, seconds: float) -> None:
     worker = SimulatedWorker(fleet.store, seconds)
@@ -161,6 +163,7 @@ def test_lease_is_shortened_only_right_after_a_heartbeat() -> None:
     assert draining.timing.seconds == 3
 
 
+@pytest.mark.slow
 async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     sleeper = fleet.workers[1]
@@ -176,6 +179,7 @@ async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet:
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
+@pytest.mark.slow
 async def test_workers_get_time_to_heartbeat_after_a_global_pause(fleet: Fleet) -> None:
     """Simulate a database outage, during which time passes without heartbeats."""
     await fleet.pass_time(20)
@@ -190,6 +194,7 @@ async def test_workers_get_time_to_heartbeat_after_a_global_pause(fleet: Fleet) 
     assert await fleet.states() == [RUNNING] * 3
 
 
+@pytest.mark.slow
 async def test_worker_without_heartbeats_declares_no_other_worker_dead(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     observer, *others = fleet.workers
@@ -201,6 +206,7 @@ async def test_worker_without_heartbeats_declares_no_other_worker_dead(fleet: Fl
     assert await fleet.states() == [RUNNING] * 3
 
 
+@pytest.mark.slow
 async def test_silent_local_worker_stays_alive_until_it_surrenders_its_runs(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

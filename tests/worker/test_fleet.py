@@ -156,6 +156,7 @@ async def test_followers_stay_idle_while_a_tenant_is_paused(
         assert await blocked.result(timeout=TIMEOUT_SECONDS) == 1
 
 
+@pytest.mark.slow
 async def test_slot_freed_by_another_queue_is_detected(
     every_url: str, is_waiting: Callable[[aj.Runtime], bool]
 ) -> None:
@@ -197,6 +198,7 @@ async def test_leader_wakes_few_workers_for_a_single_delayed_run(
         assert sent[2:] == [("far",)]
 
 
+@pytest.mark.slow
 async def test_new_worker_with_different_schedules_becomes_a_leader(
     every_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -160,6 +160,7 @@ async def test_unlocked_file_proves_death_but_a_missing_file_does_not() -> None:
     assert has_died(worker) is None
 
 
+@pytest.mark.slow
 async def test_forked_process_does_not_keep_a_dead_worker_alive() -> None:
     script = """
 import os, time
@@ -265,6 +266,7 @@ def test_lost_attempt_counts_only_against_suspect_runs() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])
 async def test_counting_lost_attempts_can_be_disabled(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, lost_attempts: int
@@ -325,6 +327,7 @@ async def test_job_that_blocks_the_loop_is_logged_and_keeps_its_lease(
     assert run.attempt == 1
 
 
+@pytest.mark.slow
 async def test_zombie_is_canceled_and_its_result_is_dropped(make_runtime: MakeRuntime) -> None:
     reasons: list[aj.CancelReason | None] = []
     started = asyncio.Event()

@@ -180,6 +180,7 @@ async def test_progress_and_checkpoints_are_stored(make_runtime: MakeRuntime) ->
         )
 
 
+@pytest.mark.slow
 async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.dispatch, jobs.dispatch_sync, jobs.echo) as runtime:
         handle = await jobs.dispatch.options(tenant="acme").dispatch(Work())
@@ -251,6 +252,7 @@ async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRunt
         assert (outcomes, run.reason, run.errors[-1].name) == ([aj.Outcome.FAILED], "permanent", "PayloadInvalid")
 
 
+@pytest.mark.slow
 async def test_log_records_are_forwarded_to_the_worker(
     make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -272,6 +274,7 @@ async def test_log_records_are_forwarded_to_the_worker(
 # Termination
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_start_method")
 async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.spin, jobs.sleep, jobs.pid, queues={"default": 1}):
@@ -292,6 +295,7 @@ async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime
         await until(lambda: not children())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_start_method")
 async def test_shutdown_kills_the_child_and_releases_its_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     runtime = make_runtime(jobs.spawn_child, grace=0)
@@ -458,6 +462,7 @@ async def test_child_is_recycled_after_the_configured_run_count(make_runtime: Ma
     assert len(set(pids)) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="memory limits require Linux")
 async def test_child_over_its_memory_limit_does_not_start(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.tight, context=jobs.large_mapping):
@@ -492,6 +497,7 @@ async def worker_only_context() -> Any:
 TEST_PID = int(os.environ.setdefault("TEST_ISOLATION_PID", str(os.getpid())))
 
 
+@pytest.mark.slow
 async def test_a_virtual_clock_waits_for_children(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(jobs.pid, jobs.Report, clock=clock):
@@ -521,6 +527,7 @@ async def test_unimportable_context_is_a_startup_error(make_runtime: MakeRuntime
     assert "Use a module-level function or class" in error
 
 
+@pytest.mark.slow
 async def test_unimportable_job_waits_while_other_jobs_run(make_runtime: MakeRuntime) -> None:
     async with make_runtime(renamed, jobs.pid, in_worker) as runtime:
         waiting = await renamed.dispatch(Work(action=""))

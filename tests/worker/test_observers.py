@@ -253,6 +253,7 @@ async def test_error_message_is_redacted(make_runtime: MakeRuntime) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_observer_can_dispatch_during_a_graceful_shutdown(make_runtime: MakeRuntime) -> None:
     started = asyncio.Event()
 

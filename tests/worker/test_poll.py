@@ -56,6 +56,7 @@ async def test_worker_applies_scale_cancel_and_pause_requests(every_url: str) ->
             await becomes(is_paused)
 
 
+@pytest.mark.slow
 async def test_runs_are_found_without_a_notification(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a process that dies between the commit and the notification."""
     monkeypatch.setattr(Store, "notify", lambda *_: None)

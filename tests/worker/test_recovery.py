@@ -86,6 +86,7 @@ async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, mo
     assert log == [f"{event} {name}" for name in ("earlier", "candidate", "later") for event in ("start", "end")]
 
 
+@pytest.mark.slow
 async def test_backlog_does_not_starve_a_poison_candidate(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +104,7 @@ async def test_backlog_does_not_starve_a_poison_candidate(
         assert (await runtime.runs.wait(candidate, timeout=TIMEOUT_SECONDS)).result == 1
 
 
+@pytest.mark.slow
 async def test_candidate_that_is_canceled_while_it_waits_never_starts(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +118,7 @@ async def test_candidate_that_is_canceled_while_it_waits_never_starts(
         assert (await runtime.runs.wait(candidate, timeout=TIMEOUT_SECONDS)).state is aj.RunState.CANCELED
 
 
+@pytest.mark.slow
 async def test_other_queues_get_a_turn_between_candidates(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +133,7 @@ async def test_other_queues_get_a_turn_between_candidates(
     assert states - {aj.RunState.SUCCEEDED}
 
 
+@pytest.mark.slow
 async def test_outage_drops_progress_and_delays_a_checkpoint(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,6 +283,7 @@ async def test_closing_during_the_wait_reports_the_possible_commit(
         await dispatching
 
 
+@pytest.mark.slow
 async def test_job_option_overrides_the_runtimes_on_lease_loss(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:

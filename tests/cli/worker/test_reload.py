@@ -101,6 +101,7 @@ def start_sleeping(cli: Cli, seconds: float) -> str:
     return str(run["id"])
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_change_restarts_the_worker_and_a_signal_stops_it(reloading: ReloadingWorker) -> None:
     first = reloading.child()

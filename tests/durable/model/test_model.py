@@ -61,6 +61,7 @@ def interrupt_repeatedly(rng: Random, interruptions: Iterable[Interruption]) -> 
 
 @pytest.mark.usefixtures("without_tracebacks")
 class TestSimulation:
+    @pytest.mark.slow
     @pytest.mark.parametrize("interruption", Interruption)
     def test_interruption_at_every_point(self, interruption: Interruption) -> None:
         interrupt_everywhere(QUICK_SEEDS, interruption, QUICK_POINTS)
@@ -76,6 +77,7 @@ class TestSimulation:
         for point in range(1, Simulation(program, {}).run()):
             Simulation(program, {point: first, point + 1: Interruption.CANCEL}).run()
 
+    @pytest.mark.slow
     @given(st.randoms(use_true_random=False), st.lists(st.sampled_from(Interruption), min_size=2, max_size=2))
     def test_two_interruptions(self, rng: Random, interruptions: list[Interruption]) -> None:
         interrupt_repeatedly(rng, interruptions)
@@ -128,6 +130,7 @@ async def interrupt_runtime(url: str, seeds: Iterable[int], *, is_async: bool, s
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "def"])
 class TestRuntime:
+    @pytest.mark.slow
     async def test_shutdown_and_cancellation(self, every_url: str, is_async: bool) -> None:
         await interrupt_runtime(every_url, [2, 29], is_async=is_async, samples=1)
 

@@ -95,6 +95,7 @@ def test_generated_module_works_without_edits(run: Run, tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_options_and_schedules_are_migrated(run: Run, tmp_path: Path) -> None:
     source = run("actorjobs", "migrate", "celery", "shop")  # The short form of `celery -A`.
     (tmp_path / "moved.py").write_text(source, encoding="utf-8")

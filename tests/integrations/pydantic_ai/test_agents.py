@@ -75,6 +75,7 @@ async def test_approval_suspends_the_run_and_repeats_nothing(every_url: str, kin
     ]
 
 
+@pytest.mark.slow
 async def test_repeated_answer_does_not_approve_the_next_call(sqlite_url: str) -> None:
     job = define(build_handler(build_agent(), "refund1, refund2"))
     async with JobHarness(job, store=sqlite_url) as harness:
@@ -86,6 +87,7 @@ async def test_repeated_answer_does_not_approve_the_next_call(sqlite_url: str) -
         assert (await handle.run()).result == "REFUND1 denied"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompt", ["refund{}", "item{}, refund"])
 async def test_a_new_response_inherits_no_approval_or_result(sqlite_url: str, prompt: str) -> None:
     async def consume(_ctx: Any, events: Any) -> None:
@@ -122,6 +124,7 @@ async def test_secret_fields_of_a_tool_result_are_redacted(sqlite_url: str) -> N
     assert "4242" not in message
 
 
+@pytest.mark.slow
 async def test_retry_asks_again_after_an_invalid_answer(sqlite_url: str) -> None:
     job = define(build_handler(build_agent(), "refund"))
     async with JobHarness(job, store=sqlite_url) as harness:
@@ -137,6 +140,7 @@ async def test_retry_asks_again_after_an_invalid_answer(sqlite_url: str) -> None
         assert (await handle.run()).result == "REFUND"
 
 
+@pytest.mark.slow
 async def test_shutdown_repeats_only_the_call_that_it_cut_off(sqlite_url: str) -> None:
     job = define(build_handler(build_agent(lambda name: (hang_once if name == "b" else do)(name)), "a, b"))
     async with aj.Runtime(store=sqlite_url, jobs=[job], grace=0):
@@ -147,6 +151,7 @@ async def test_shutdown_repeats_only_the_call_that_it_cut_off(sqlite_url: str) -
     assert done == ["model 0", "a", "model 1", "b", "b", "model 2"]
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("target", ["model 1", "a"])
 async def test_only_the_failed_call_is_retried(sqlite_url: str, kind: str, target: str) -> None:
@@ -156,6 +161,7 @@ async def test_only_the_failed_call_is_retried(sqlite_url: str, kind: str, targe
     assert sorted(done) == sorted(["model 0", "a", "b", "model 1", target])
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_parallel_call_is_recorded_when_another_fails(sqlite_url: str, kind: str) -> None:
     class Observer(AbstractCapability[Any]):
@@ -179,12 +185,14 @@ async def test_parallel_call_is_recorded_when_another_fails(sqlite_url: str, kin
     assert done == ["model 0", "a", "b", "a", "model 1"]
 
 
+@pytest.mark.slow
 async def test_usage_limit_keeps_its_class_and_is_not_retried(sqlite_url: str) -> None:
     handler = build_handler(build_agent(), "refund, a", usage_limits=UsageLimits(request_limit=2))
     finished = await run_to_completion(sqlite_url, handler)
     assert (finished.error.name, finished.outcomes) == (UsageLimitExceeded.__name__, ["suspended", "failed"])
 
 
+@pytest.mark.slow
 async def test_retry_after_replaces_the_backoff(sqlite_url: str) -> None:
     error = ModelHTTPError(429, "model", headers={"retry-after": "600"})
     job = define(build_handler(build_agent(fail_at("model 0", error)), "a"))
@@ -198,6 +206,7 @@ async def test_retry_after_replaces_the_backoff(sqlite_url: str) -> None:
     assert "after 3 tries: ModelHTTPError" in finished.error.message
 
 
+@pytest.mark.slow
 async def test_fallback_follows_the_last_try(sqlite_url: str) -> None:
     spare = TestModel(call_tools=[], custom_output_text="spare")
     effect = fail_at("model 0", ModelHTTPError(503, "model"))
@@ -206,6 +215,7 @@ async def test_fallback_follows_the_last_try(sqlite_url: str) -> None:
     assert (finished.run.result, done) == ("spare", ["model 0"] * 3)
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("prompt", ["refund", "a b"])
 async def test_cancellation_stops_the_agent(sqlite_url: str, kind: str, prompt: str) -> None:
@@ -219,6 +229,7 @@ async def test_cancellation_stops_the_agent(sqlite_url: str, kind: str, prompt: 
         assert ((await handle.run()).state, done) == ("canceled", [])
 
 
+@pytest.mark.slow
 async def test_handler_compensates_for_a_canceled_agent(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -231,6 +242,7 @@ async def test_handler_compensates_for_a_canceled_agent(sqlite_url: str) -> None
     assert (finished.run.state, done) == ("canceled", ["model 0", "ask refund", "undo"])
 
 
+@pytest.mark.slow
 async def test_failed_tool_does_not_hide_the_cancellation_of_another(sqlite_url: str) -> None:
     errors = {"a": aj.Fail("broken"), "b": aj.Snooze(2 * DAY)}
 
@@ -243,6 +255,7 @@ async def test_failed_tool_does_not_hide_the_cancellation_of_another(sqlite_url:
     assert (finished.run.state, done) == ("canceled", ["model 0", "a", "b"])
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_retried_request_resets_its_part_of_the_stream(sqlite_url: str, kind: str) -> None:
     async def stream(_messages: Any, _info: Any) -> Any:
@@ -265,6 +278,7 @@ async def test_retried_request_resets_its_part_of_the_stream(sqlite_url: str, ki
     assert entries == ["wrong", True, "right"]
 
 
+@pytest.mark.slow
 async def test_scoped_agent_runs_keep_their_results_and_ids(sqlite_url: str) -> None:
     agent = build_agent()
     ids = set()
@@ -282,12 +296,14 @@ async def test_scoped_agent_runs_keep_their_results_and_ids(sqlite_url: str) -> 
     assert (finished.run.result, len(ids), len(done)) == (["A", "denied", "B"], 3, 9)
 
 
+@pytest.mark.slow
 async def test_delegate_is_part_of_the_step_of_its_tool(sqlite_url: str) -> None:
     agent = build_agent(lambda name: build_agent().run("inner") if name == "a" else do(name))
     finished = await run_to_completion(sqlite_url, build_handler(agent, "a"))
     assert (finished.run.result, len(finished.steps), done.count("inner")) == ("A", 3, 1)
 
 
+@pytest.mark.slow
 async def test_operations_of_an_outer_capability_are_steps(sqlite_url: str) -> None:
     class Audit(AbstractCapability[Any]):
         id = "audit"
@@ -306,6 +322,7 @@ async def test_operations_of_an_outer_capability_are_steps(sqlite_url: str) -> N
     assert (finished.run.result, done) == ("denied", ["start", "model 0", "ask refund", "model 1", "end"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [("x" * 300, "x" * 301), ("a#2", "a\n")], ids=["long", "special"])
 async def test_unusual_call_ids(sqlite_url: str, ids: tuple[str, str]) -> None:
     async def respond(messages: list[Any], _info: Any) -> ModelResponse:
@@ -352,6 +369,7 @@ async def times_out(ctx: aj.DurableContext) -> None:
         await build_agent(expire).run("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "advice"),
     [
@@ -371,6 +389,7 @@ async def test_misuse_is_refused(sqlite_url: str, handler: Any, advice: str) -> 
     assert "a" not in done
 
 
+@pytest.mark.slow
 async def test_declared_messages_are_refused_before_asking(sqlite_url: str) -> None:
     finished = await run_to_completion(sqlite_url, build_handler(build_agent(), "refund"), messages={"paid": int})
     assert "Remove messages=" in finished.error.message
@@ -408,6 +427,7 @@ class Answer(aj.DurableJob[Question, str]):
         return (await build_agent().run(payload.text)).output
 
 
+@pytest.mark.slow
 async def test_class_job(sqlite_url: str) -> None:
     async with JobHarness(Answer, store=sqlite_url) as harness:
         handle = await Answer.dispatch(Question(text="a, refund"))

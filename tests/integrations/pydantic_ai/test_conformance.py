@@ -44,6 +44,7 @@ class Engine:
         return EngineRun(run_id, run.result, [step.name for step in await self.runtime.runs.steps(run_id)][:-1])
 
 
+@pytest.mark.slow
 class TestConformance(DurableEngineSuite):
     @pytest.fixture
     def anyio_backend(self) -> str:

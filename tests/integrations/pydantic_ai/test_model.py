@@ -29,6 +29,7 @@ def predict(turns: list[list[str]], denied: set[str]) -> tuple[str, set[str]]:
     return " ".join("denied" if item in denied else item.upper() for item in items), effects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ACTORJOBS_PROGRAMS", "5"))))
 async def test_interruptions_repeat_no_recorded_call(
     sqlite_url: str, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -335,6 +335,7 @@ class Delivering(StoreFixtures):
         await asyncio.wait_for(asyncio.gather(*(work(number) for number in range(12))), 60)
         assert sorted(claimed) == sorted(new)
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_concurrent_claims_and_settlements_finish_every_run(self, store: Store, peer: Store) -> None:
         """Every run fails twice and then succeeds, on any worker."""

@@ -58,6 +58,7 @@ def attempts_after(run: Run) -> int:
 
 
 class Managing(StoreFixtures):
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("transition", list(Transition))
     async def test_runs_change_state_only_as_transition_table_allows(
         self, store: Store, travel: Travel, transition: Transition

@@ -108,6 +108,7 @@ class Reading(StoreFixtures):
             with pytest.raises(RunNotFound):
                 await call
 
+    @pytest.mark.slow
     async def test_states_accepts_many_ids(self, store: Store) -> None:
         runs = [await brought_to(store, state) for state in RunState]
         assert await store.runs.states([run_id(), *(run.id for run in runs)]) == {run.id: run.state for run in runs}
@@ -169,6 +170,7 @@ class Reading(StoreFixtures):
         assert await find_ids(store, since=times[1], until=times[2]) == [new[1]]
         assert await find_ids(store, since=times[2], until=times[1]) == []
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_search_requires_every_term(self, store: Store) -> None:
         new = await accepted(
@@ -281,6 +283,7 @@ class Reading(StoreFixtures):
             for criterion in ("job", "queue", "tenant", "tag", "search"):
                 assert await find_ids(store, **{criterion: value}) == [], (criterion, value)
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("limit", [1, 3, 10, 11, 100])
     async def test_pagination_neither_skips_nor_repeats_runs(self, store: Store, limit: int) -> None:
         new = await accepted(store, *(envelope(payload=n) for n in range(11)))
@@ -344,6 +347,7 @@ class Reading(StoreFixtures):
                 await store.runs.cancel(seen[-1], None, None)
             assert seen == expected
 
+    @pytest.mark.slow
     async def test_list_filters_by_any_combination_of_states(self, store: Store) -> None:
         new: dict[str, RunState] = {}
         for _ in range(2):

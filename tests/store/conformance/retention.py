@@ -45,6 +45,7 @@ async def purge(store: Store, keep: Mapping[RunState, float | None], limit: int 
 class Sweeping(StoreFixtures):
     # Expiry
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_only_unstarted_runs_expire(
         self, store: Store, travel: Travel, clock: Clock, state: RunState
@@ -94,6 +95,7 @@ class Sweeping(StoreFixtures):
 
     # Retention
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_finished_run_is_deleted_after_retention_period(
         self, store: Store, travel: Travel, state: RunState
@@ -119,6 +121,7 @@ class Sweeping(StoreFixtures):
         assert [entry.event for entry in await store.runs.history(run_id)] == ["accepted"]
         assert (await store.runs.get(run_id)).errors == ()
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", sorted(TERMINAL))
     async def test_state_without_retention_period_is_kept_forever(
         self, store: Store, travel: Travel, state: RunState
@@ -129,6 +132,7 @@ class Sweeping(StoreFixtures):
         assert await purge(store, {other: 0.0 for other in TERMINAL if other is not state}) == 0
         assert await store.runs.get(run.id) == run
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("keep", [None, 1.0, 1000.0])
     async def test_retention_of_run_overrides_default(self, store: Store, travel: Travel, keep: float | None) -> None:
         run = await brought_to(store, RunState.SUCCEEDED, retention=100)
@@ -144,6 +148,7 @@ class Sweeping(StoreFixtures):
         await store.runs.reopen(run.id, None, None)
         assert await purge(store, KEEP_NOTHING) == 0
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("limit", [1, 7, 100])
     async def test_purge_respects_limit_and_finishes(self, store: Store, travel: Travel, limit: int) -> None:
         kept: list[str] = []
@@ -169,6 +174,7 @@ class Sweeping(StoreFixtures):
         assert await purge(store, KEEP_NOTHING) == 0
         assert await foreign.runs.get(run.id) == run
 
+    @pytest.mark.slow
     async def test_concurrent_purges_delete_every_run(self, store: Store, peer: Store, travel: Travel) -> None:
         for _ in range(20):
             await brought_to(store, RunState.CANCELED)

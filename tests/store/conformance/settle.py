@@ -50,6 +50,7 @@ def finish_times(run: Run) -> dict[str, Any]:
 
 
 class Settling(StoreFixtures):
+    @pytest.mark.slow_variants
     @pytest.mark.core
     @pytest.mark.parametrize(
         ("outcome", "options", "state", "failures", "reason"),
@@ -324,6 +325,7 @@ class Settling(StoreFixtures):
 
     # Settlements repeated after a lost commit response
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
     async def test_repeated_settlement_returns_recorded_state(
         self, store: Store, peer: Store, travel: Travel, outcome: Outcome
@@ -349,6 +351,7 @@ class Settling(StoreFixtures):
 
     # Cancel requests
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
     async def test_only_success_overrides_cancel_request(self, store: Store, clock: Clock, outcome: Outcome) -> None:
         claim = await taken(store)

@@ -134,6 +134,7 @@ async def test_dead_letters_are_counted(make_runtime: MakeRuntime, measured: Mea
     }
 
 
+@pytest.mark.slow
 async def test_canceled_runs_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, endless):
         waiting = await work.options(delay=3600).dispatch(Work())
@@ -151,6 +152,7 @@ async def test_canceled_runs_are_counted(make_runtime: MakeRuntime, measured: Me
     assert measured.values("actorjobs.attempt.duration", OUTCOME) == {"canceled": 1}
 
 
+@pytest.mark.slow
 async def test_cancel_and_snooze_are_not_errors(make_runtime: MakeRuntime, measured: Measured) -> None:
     @aj.job("test:leaving", queue="work")
     async def self_canceling(payload: Work) -> None:
@@ -168,6 +170,7 @@ async def test_cancel_and_snooze_are_not_errors(make_runtime: MakeRuntime, measu
     assert set(measured.values("messaging.process.duration", "error.type")) == {None}
 
 
+@pytest.mark.slow
 async def test_attempt_duration_matches_its_span(
     make_runtime: MakeRuntime, measured: Measured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +195,7 @@ async def test_attempt_duration_matches_its_span(
         assert attempt.started_at >= stored.inserted_at + timedelta(seconds=0.3)
 
 
+@pytest.mark.slow
 async def test_expired_runs_are_counted_by_job(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work) as runtime:
         await runtime.queues.pause("work")
@@ -243,6 +247,7 @@ async def test_dispatch_in_a_sync_transaction_is_counted(
     }
 
 
+@pytest.mark.slow
 async def test_snooze_is_not_a_retry(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(snoozing):
         await (await snoozing.dispatch(Work())).result(timeout=60)
@@ -250,6 +255,7 @@ async def test_snooze_is_not_a_retry(make_runtime: MakeRuntime, measured: Measur
     assert measured.total("actorjobs.retries") == 0
 
 
+@pytest.mark.slow
 async def test_lost_lease_is_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, meter_provider=None).client() as runtime:
         await runtime.store.workers.register(WorkerInfo(id="ghost", host="gone", boot_id="gone", pid=1))
@@ -299,6 +305,7 @@ async def test_counters_start_at_zero(make_runtime: MakeRuntime, measured: Measu
         assert states == {"succeeded", "dead_lettered", "canceled", "expired"}
 
 
+@pytest.mark.slow
 async def test_queue_wait_starts_when_the_run_is_due(make_runtime: MakeRuntime, measured: Measured) -> None:
     clock = VirtualClock()
     async with make_runtime(work, clock=clock, store="sqlite://") as runtime:
@@ -317,6 +324,7 @@ async def test_queue_wait_starts_when_the_run_is_due(make_runtime: MakeRuntime, 
     assert 100.0 <= measured.sum("actorjobs.queue.wait.duration") <= 102.0
 
 
+@pytest.mark.slow
 async def test_only_listed_tenants_get_their_own_series(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, metric_tenants={"acme"}):
         for tenant in ("acme", "acme", "rival", "other", None):
@@ -325,6 +333,7 @@ async def test_only_listed_tenants_get_their_own_series(make_runtime: MakeRuntim
         assert measured.values(name, TENANT) == {"acme": 2, "_other": 2, None: 1}, name
 
 
+@pytest.mark.slow
 async def test_attributes_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
     """IDs, tenants, and workers must never become attributes by default."""
     async with make_runtime(work, slow) as runtime:
@@ -361,6 +370,7 @@ async def test_units_and_descriptions_match_the_catalog(make_runtime: MakeRuntim
         assert (metric.unit, metric.description) == catalog[name]
 
 
+@pytest.mark.slow
 async def test_runtimes_that_share_a_provider_are_summed(tmp_path: Path, measured: Measured) -> None:
     def make(name: str) -> aj.Runtime:
         store = f"sqlite:///{tmp_path}/{name}.db"
@@ -397,6 +407,7 @@ async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypa
     assert created == []
 
 
+@pytest.mark.slow
 async def test_slow_and_failing_observers_do_not_block_metrics(make_runtime: MakeRuntime, measured: Measured) -> None:
     async def sleeps(_observation: aj.Observation) -> None:
         await asyncio.sleep(3600)

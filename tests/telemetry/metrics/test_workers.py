@@ -86,6 +86,7 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
 
 
+@pytest.mark.slow
 async def test_one_worker_reports_the_backlog_and_another_takes_over(make_runtime: MakeRuntime) -> None:
     """Each runtime has its own provider, as separate processes would."""
     first = Measured()
@@ -106,6 +107,7 @@ async def test_one_worker_reports_the_backlog_and_another_takes_over(make_runtim
         assert reporters() == [False, False, True]
 
 
+@pytest.mark.slow
 async def test_worker_without_metrics_is_not_the_reporter(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(measured, meter_provider=None) as silent, make_runtime(measured) as reporting:
@@ -129,6 +131,7 @@ async def test_older_worker_without_metadata_is_assumed_to_report(make_runtime: 
             await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
 
 
+@pytest.mark.slow
 async def test_stale_backlog_is_not_reported(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_metrics, "STALE_SECONDS", 1.0)
     measured = Measured()
@@ -143,6 +146,7 @@ async def test_stale_backlog_is_not_reported(make_runtime: MakeRuntime, monkeypa
         assert measured.points("actorjobs.worker.slots.limit")  # Local gauges are still reported.
 
 
+@pytest.mark.slow
 async def test_slow_backlog_query_runs_less_often(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     async def skip_write(_record: BacklogRecorder) -> float:
         return 3600.0
@@ -220,6 +224,7 @@ async def test_disconnected_broker_is_reported(make_runtime: MakeRuntime) -> Non
         await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 0})
 
 
+@pytest.mark.slow
 async def test_failed_sweeps_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
     measured = Measured()
@@ -238,6 +243,7 @@ async def test_failed_sweeps_are_counted(make_runtime: MakeRuntime, monkeypatch:
         assert set(measured.values("actorjobs.sweep.last_duration", attributes[0])) >= {"expiry", "rescue", "backlog"}
 
 
+@pytest.mark.slow
 async def test_blocked_loop_shows_as_lag(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(measured):

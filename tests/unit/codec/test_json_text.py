@@ -60,6 +60,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(json_values)
 def test_every_json_value_round_trips(value: Any) -> None:
     text = codec.encode(value)

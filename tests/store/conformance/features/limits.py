@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
+
 import actorjobs as aj
 from actorjobs._jobs import Partitions, Rule, get_definition
 from actorjobs._jobs.options.queue import Queue
@@ -92,6 +94,7 @@ class Limiting(StoreFixtures):
         await end(store, second)
         assert [claim.run_id for claim in await claim_runs(store)] == [first.run_id]
 
+    @pytest.mark.slow
     async def test_concurrent_stores_never_exceed_limit(self, store: Store, peer: Store) -> None:
         for client in (store, peer):
             await set_limits(client, aj.Concurrency(3, key="all"), aj.Concurrency(1, by="customer_id"))

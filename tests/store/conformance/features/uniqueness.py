@@ -115,6 +115,7 @@ class Uniqueness(StoreFixtures):
         await accepted(store, unique())
         await accepted(foreign, unique())
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_run_holds_unique_key_until_finished(self, store: Store, state: RunState) -> None:
         run = await brought_to(store, state, payload=PAYLOAD, unique=Unique().to_json())
@@ -124,6 +125,7 @@ class Uniqueness(StoreFixtures):
         else:
             assert await dispatch_duplicate(store, unique()) == run.id
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_while_queued_holds_unique_key_until_start(self, store: Store, state: RunState) -> None:
         rule = Unique(while_="queued")
@@ -166,6 +168,7 @@ class Uniqueness(StoreFixtures):
         [claim] = await take(store)
         assert (claim.run_id, claim.attempt) == (first, 1)
 
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.SNOOZED, Outcome.INTERRUPTED, Outcome.LOST])
     async def test_replaced_run_is_reset(self, store: Store, travel: Travel, clock: Clock, outcome: Outcome) -> None:
         """Only the run's ID and history survive, because its progress was for the old payload."""
@@ -353,6 +356,7 @@ class Uniqueness(StoreFixtures):
         ids = await asyncio.gather(*(dispatch(client) for client in (store, peer) for _ in range(15)))
         assert len(set(ids)) == 1
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_dispatch_can_race_with_claim_of_duplicate(self, store: Store, peer: Store) -> None:
         """A new run takes the unique key once the older run starts, and no claim fails."""
