@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import enum
+import re
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
@@ -568,7 +569,7 @@ async def test_worker_logs_failed_attempts(make_runtime: MakeRuntime, caplog: py
         await runtime.runs.wait(handle.id, timeout=60)
     [line] = [record.getMessage() for record in caplog.records if handle.id in record.getMessage()]
     assert line.startswith(f"Run {handle.id} (bad:raises): attempt 1 failed ")
-    assert " failed (the run was dead-lettered): ValueError: " in line
+    assert re.search(r" failed after [\d.]+ s \(the run was dead-lettered\): ValueError: ", line)
     assert line.isprintable()
 
 
