@@ -14,6 +14,7 @@ from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Fence, Set
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
+from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
 from actorjobs._store.schema.tables import (
     RUNNING_SQL,
@@ -24,7 +25,6 @@ from actorjobs._store.schema.tables import (
     runs,
     workers,
 )
-from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions

@@ -16,9 +16,9 @@ from sqlalchemy import Connection, TextClause
 from actorjobs._jobs.partitions import PARKED, has_order_value, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope
+from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import EPOCH, read_id
 from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL, OrderRank
-from actorjobs._store.sql.claim_by_id import ClaimById, start_sql
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
