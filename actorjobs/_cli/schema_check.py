@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 
 from actorjobs._cli.connection import connected_store
-from actorjobs._store import NEEDED_VERSION
+from actorjobs._store import NEEDED_VERSION, redact_store_url
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._store.sql.migrate import REVISIONS
 from actorjobs.config import Settings
@@ -40,7 +40,7 @@ async def find_outdated(settings: Settings) -> Outdated | None:
         version = await store.schema_version() if _exists(path) else None
     if version == NEEDED_VERSION or (version is not None and version not in REVISIONS):
         return None
-    return Outdated(url=url.render_as_string(), version=version)
+    return Outdated(url=redact_store_url(settings.store_url), version=version)
 
 
 def _exists(path: str) -> bool:

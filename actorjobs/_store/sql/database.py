@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
+from urllib.parse import unquote
 
 from sqlalchemy import Connection
 from sqlalchemy.engine import URL
@@ -199,9 +200,11 @@ async def in_background(work: Callable[[MarkHealthy], Coroutine[Any, Any, None]]
 def redact_url(url: URL, file: str | None = None) -> str:
     """Render a URL without its password, and with the absolute path of its `file`."""
     if file is not None:
-        url = url.set(database=str(Path(file).absolute()))
+        url = url.set(database=Path(file).absolute().as_posix())
     secrets = {name: "hidden" for name in url.query if "password" in name}  # Such as `sslpassword`.
-    return url.update_query_dict(secrets).render_as_string(hide_password=True)
+    text = url.update_query_dict(secrets).render_as_string(hide_password=True)
+    # SQLAlchemy 2.1 percent-encodes the path, which is necessary only if it contains URL syntax.
+    return text if file is None or set(str(url.database)) & set("%?@") else unquote(text)
 
 
 def permission_denied(error: DBAPIError, database: ErrorSource) -> StorePermissionDenied:
