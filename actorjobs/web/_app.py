@@ -116,6 +116,22 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
 }
 
 
+_STATIC_TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
+
+
+class _StaticFiles(StaticFiles):
+    """Static files with fixed media types.
+
+    The Windows registry often maps `.js` to `text/plain`, which browsers refuse to run.
+    """
+
+    async def get_response(self, path: str, scope: Scope) -> Response:
+        response = await super().get_response(path, scope)
+        if media_type := _STATIC_TYPES.get(Path(path).suffix):
+            response.headers["content-type"] = media_type
+        return response
+
+
 class Dashboard:
     """An ASGI application that serves the dashboard and the admin API.
 
@@ -187,7 +203,7 @@ class Dashboard:
         self._trace_url = trace_url
         self._state: AppState | None = None
         routes: list[BaseRoute] = [
-            Mount("/static", StaticFiles(directory=DIRECTORY / "static")),
+            Mount("/static", _StaticFiles(directory=DIRECTORY / "static")),
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
             Route("/live", self._wrap_page("/live", self._stream_changes)),
