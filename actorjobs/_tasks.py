@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -21,6 +20,7 @@ from weakref import WeakSet
 
 from actorjobs._codec import truncate_error
 from actorjobs._model.retry import Exponential
+from actorjobs._support import platform
 from actorjobs._support.clock import Clock
 from actorjobs._support.greenlets import is_gevent_patched, start_native_loop, wait_for_result
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime
@@ -101,7 +101,7 @@ def how_to_open() -> str:
 
 
 _portal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-os.register_at_fork(after_in_child=_portal_loops.clear)
+platform.register_at_fork(after_in_child=_portal_loops.clear)
 
 
 def portal_loop() -> asyncio.AbstractEventLoop:

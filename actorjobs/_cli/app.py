@@ -22,9 +22,9 @@ from actorjobs._cli.manage import audit, batches, errors, keys, limits, privacy,
 from actorjobs._cli.manage.dispatch import dispatch
 from actorjobs._cli.scaffold import command as make
 from actorjobs._cli.store_options import add_store_options
-from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker
-from actorjobs._cli.worker.supervisor import run_supervisor
+from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker, take_parent_pipe
 from actorjobs._engine.events import attempt_logger
+from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs
 
@@ -168,7 +168,15 @@ def worker(
     _configure_logs(log_level, log_format, log_attempts)
     if time_limit is not None and not burst:
         raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
-    is_supervised = processes > 1 or max_memory is not None or freeze_timeout is not None
+    supervisor_options = {
+        "--processes": processes > 1,
+        "--max-memory": max_memory is not None,
+        "--freeze-timeout": freeze_timeout is not None,
+    }
+    for option, is_given in supervisor_options.items():
+        if is_given:
+            platform.require_posix(option)
+    is_supervised = any(supervisor_options.values())
     selected_queues = parse_queues(queues or [])
     ports = {"--health-port": health_port, "--metrics-port": metrics_port}
     for option, base_port in ports.items():
@@ -198,6 +206,7 @@ def worker(
                 "or --burst."
             )
         raise typer.Exit(_run_reloading(build_command(0)))
+    platform.receive_sigterm(take_parent_pipe)  # The reloader must be able to stop an import that hangs.
     runtime = load_app(app_name)
 
     def run_process(index: int) -> int:
@@ -213,6 +222,8 @@ def worker(
         return run_worker(runtime, options)
 
     if is_supervised:
+        from actorjobs._cli.worker.supervisor import run_supervisor  # type: ignore[attr-defined, unused-ignore]
+
         raise typer.Exit(
             run_supervisor(
                 runtime.settings,

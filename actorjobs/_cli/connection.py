@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import getpass
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -17,6 +16,7 @@ from actorjobs._model.principal import acting_as
 from actorjobs._runtime import Runtime
 from actorjobs._store import Store, open_store, redact_store_url
 from actorjobs._store.backends.registry import database_path, parse_url
+from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
 from actorjobs.errors import StoreUnavailable
@@ -70,18 +70,8 @@ def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]], *, cre
 
 
 def system_user() -> str:
-    """Return the name of the current OS user, for the audit log.
-
-    The name is looked up by user ID because `$USER` can be set to anything.
-    """
-    try:
-        import pwd
-
-        name = pwd.getpwuid(os.getuid()).pw_name
-    except ImportError:  # Windows
-        name = getpass.getuser()
-    except KeyError:  # Containers often have no passwd entry for the user.
-        name = f"uid {os.getuid()}"
+    """Return the name of the current OS user, for the audit log."""
+    name = platform.user_name()
     sudo_user = os.environ.get("SUDO_USER")
     return f"{name} (sudo by {sudo_user})" if sudo_user and sudo_user != name else name
 

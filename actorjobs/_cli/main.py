@@ -18,6 +18,7 @@ from typing import NoReturn
 
 from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.stdout import OutputFailed, checked_stdout
+from actorjobs._support import platform
 from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule
 
@@ -30,17 +31,19 @@ EXIT_BROKEN_PIPE = 141
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and exit with 0 on success, 1 on failure, or 2 on a usage error."""
+    # If Typer read the arguments itself, it would expand wildcards and variables in payloads on Windows.
+    args = list(sys.argv[1:] if arguments is None else arguments)
     # The option is needed for errors that occur before it is parsed, or that prevent parsing it.
-    as_json = "--json" in takewhile(lambda argument: argument != "--", sys.argv[1:] if arguments is None else arguments)
+    as_json = "--json" in takewhile(lambda argument: argument != "--", args)
     try:
         from actorjobs._cli.app import app
 
         if arguments is None:
             # The CLI owns the process, so skip garbage collection of these modules at exit.
             gc.freeze()
+            platform.configure_output()
         with checked_stdout():
             # In standalone mode, Typer prints its own errors and exits. Otherwise, it returns the exit status.
-            args = None if arguments is None else list(arguments)
             status = app(args=args, prog_name="actorjobs", standalone_mode=not as_json)
     except OutputFailed as error:
         _exit_without_output(error.cause, as_json)
@@ -80,7 +83,7 @@ def _exit_without_output(error: OSError, as_json: bool) -> NoReturn:
     # Redirect to the null device, or Python's final flush would fail again.
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    if isinstance(error, BrokenPipeError):
+    if platform.is_broken_pipe(error):
         sys.exit(EXIT_BROKEN_PIPE)
     _exit_with("OutputFailed", f"Cannot write to standard output: {error.strerror or error}", EXIT_FAILURE, as_json)
 

@@ -6,6 +6,7 @@ not load it.
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -70,7 +71,10 @@ def console() -> Console:
 
 def print_json(value: Any) -> None:
     """Print a value as JSON on one line."""
-    sys.stdout.write(orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS).decode() + "\n")
+    text = orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS).decode()
+    if (sys.stdout.encoding or "utf-8").lower() != "utf-8":  # The stream's own escapes would not be valid JSON.
+        text = json.dumps(json.loads(text), separators=(",", ":"))
+    sys.stdout.write(text + "\n")
 
 
 def print_line(text: str) -> None:

@@ -18,7 +18,7 @@ FRAMES: Final = 3
 MAX_MESSAGE_LENGTH: Final = 300
 
 _FRAME = re.compile(r'^[^\S\n]*File "([^"\n]+)", line \d+, in (.+)$', re.MULTILINE)
-LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python3\.\d+)[/\\]|^<")
+LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python3\.\d+)[/\\]|\\Lib\\|^<")
 """A pattern for file paths outside the application's own code."""
 _VARIABLE = re.compile(
     r"""(?<!\w)(["'`]).*?\1(?!\w)|\S+@\S+|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|0x[0-9a-f]+|\d[\d.,]*""",

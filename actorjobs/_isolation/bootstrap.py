@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,7 +11,8 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import Actor, Definition, get_definition
+from actorjobs._jobs import Actor, Definition, Queue, get_definition
+from actorjobs._support import platform
 from actorjobs._support.framework_hooks import first_imports
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.setup import current_service_name
@@ -82,6 +83,16 @@ def build_child_setup(
         context=context_path,
         main=locate_main_script() if needs_main else None,
     )
+
+
+def check_resource_limits(definitions: Iterable[Definition], queues: Mapping[str, Queue]) -> None:
+    """Raise `InvalidOption` if the platform cannot enforce a limit in these queues."""
+    processes = {f"queue {name!r}": queue.process for name, queue in queues.items()}
+    processes |= {f"job {job.name!r}": job.isolation for job in definitions if job.queue in queues}
+    for owner, process in processes.items():
+        for limit in ("memory", "cpu", "files"):
+            if process is not None and getattr(process, limit) is not None:
+                platform.require_posix(f"Process({limit}=) of {owner}")
 
 
 def may_fork(definition: Definition) -> bool:

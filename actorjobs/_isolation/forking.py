@@ -2,36 +2,35 @@
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import atexit
-import ctypes
 import fcntl
 import gc
 import logging
 import os
 import signal
 import stat
-import sys
 import threading
 import time
 import warnings
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextlib import suppress
-from io import BufferedRandom, BufferedWriter, TextIOWrapper
-from typing import IO, Any, Final
+from typing import Any, Final
 
+from actorjobs._isolation.process_state import flush_files
+from actorjobs._support import platform
 from actorjobs._support.greenlets import is_gevent_patched
 
-UNSUPPORTED_PLATFORM: Final = "forking is unsafe on this platform"
 THREAD_EXIT_TIMEOUT: Final = 1.0
 """Seconds to wait for a thread that has been joined to disappear from `/proc`."""
 
 _CONNECTION_PREFIXES: Final = ("socket:", "anon_inode:[eventpoll]")
 _GPU_PREFIXES: Final = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/dxg")
 _SQLITE_HEADER: Final = b"SQLite format 3\0"
-
-_open_files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
-"""The files that `flush_files` has found. The collector cannot list them once frozen."""
 
 
 def find_fork_hazard(*, ignore: Collection[int] = ()) -> str | None:
@@ -44,8 +43,8 @@ def find_fork_hazard(*, ignore: Collection[int] = ()) -> str | None:
     Args:
         ignore: File descriptors that the caller closes after forking.
     """
-    if sys.platform != "linux" or not os.path.isdir("/proc/self/task"):
-        return UNSUPPORTED_PLATFORM
+    if not platform.CAN_FORK or not os.path.isdir("/proc/self/task"):
+        return "forking is unsafe on this platform"
     if is_gevent_patched():
         return "gevent has patched the standard library"
     names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
@@ -125,15 +124,6 @@ def prepare_to_fork() -> None:
     gc.freeze()
 
 
-def flush_files() -> None:
-    """Flush the open files of Python and of the C library, without unfreezing objects."""
-    _open_files.update(obj for obj in gc.get_objects() if type(obj) in (TextIOWrapper, BufferedWriter, BufferedRandom))
-    for file in (*_open_files, sys.stdout, sys.stderr):
-        with suppress(Exception):  # The file is closed or not writable, or the application has replaced it.
-            file.flush()
-    ctypes.CDLL(None).fflush(None)
-
-
 def clear_exit_handlers() -> None:
     """Drop the application's exit handlers so that only the parent runs them.
 
@@ -146,26 +136,6 @@ def clear_exit_handlers() -> None:
     for finalizer in list(finalize._registry):
         finalizer.atexit = False
     finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
-
-
-def capture_environment() -> dict[str, Any]:
-    """Return the variables and the working directory as JSON. Latin-1 preserves any bytes."""
-    directory = None
-    with suppress(OSError):  # The directory has been deleted.
-        directory = os.getcwdb().decode("latin-1")
-    variables = {name.decode("latin-1"): value.decode("latin-1") for name, value in os.environb.copy().items()}
-    return {"variables": variables, "directory": directory}
-
-
-def restore_environment(captured: Mapping[str, Any]) -> None:
-    """Adopt the result of `capture_environment`, as a spawned process would inherit it."""
-    os.environb.clear()
-    for name, value in captured["variables"].items():
-        with suppress(OSError, ValueError):  # A process can inherit a name that it cannot set.
-            os.environb[name.encode("latin-1")] = value.encode("latin-1")
-    if captured["directory"] is not None:
-        with suppress(OSError):
-            os.chdir(captured["directory"].encode("latin-1"))
 
 
 def reseed_numpy() -> None:

@@ -8,6 +8,10 @@ worker's own child. Unlike `killpg`, it cannot hit a process that has reused the
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import fcntl
 import os
 import select

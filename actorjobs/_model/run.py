@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -14,6 +12,7 @@ from typing import Any, Literal
 
 from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
 
+from actorjobs._support import platform
 from actorjobs._support.frozen import frozen
 
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
@@ -708,7 +707,7 @@ def new_traceparent(parent: str | None = None) -> str:
 
 
 _random = Random()  # Seeded by the OS once. Reading OS randomness for each ID would be ten times slower.
-os.register_at_fork(after_in_child=_random.seed)
+platform.register_at_fork(after_in_child=_random.seed)
 _random_bits = _random.getrandbits
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -727,7 +726,7 @@ def accepted_at(run_id: str) -> datetime:
 def new_id() -> str:
     """Generate a time-ordered UUID version 7 (RFC 9562, section 6.2, method 3)."""
     # The ID has 62 random bits, and its timestamp has a resolution of about a quarter of a microsecond.
-    milliseconds, nanoseconds = divmod(time.time_ns(), 1_000_000)
+    milliseconds, nanoseconds = divmod(platform.time_ns(), 1_000_000)
     fraction = (nanoseconds << 12) // 1_000_000
     random = _random_bits(62)
     return "%08x-%04x-%04x-%04x-%012x" % (  # noqa: UP031  # An f-string is twice as slow.

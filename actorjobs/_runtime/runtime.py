@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
@@ -75,6 +74,7 @@ from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._store.store import StoreHandle
+from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
@@ -104,7 +104,7 @@ def _after_fork() -> None:
         runtime._reset_after_fork()  # pyright: ignore[reportPrivateUsage]
 
 
-os.register_at_fork(after_in_child=_after_fork)
+platform.register_at_fork(after_in_child=_after_fork)
 
 
 class Runtime(DispatchMixin, Dispatcher):

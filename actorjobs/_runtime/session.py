@@ -36,7 +36,7 @@ from actorjobs._engine.events import Dispatched, Events, Subscriber
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
-from actorjobs._isolation.bootstrap import build_child_setup
+from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
 from actorjobs._jobs import Actor, Queue, Schedule
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -404,6 +404,7 @@ class RuntimeSession(Client):
             self._closing.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
+        check_resource_limits(self._registry.definitions, queues)
         actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]
         setup = build_child_setup(
             self._registry.definitions, self._options.app, self._registry.names, actors, self._options.child_imports

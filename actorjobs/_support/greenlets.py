@@ -16,6 +16,8 @@ from contextvars import copy_context
 from importlib import import_module
 from typing import Any, TypeVar
 
+from actorjobs._support import platform
+
 T = TypeVar("T")
 
 
@@ -35,7 +37,7 @@ def wait_for_result(future: Future[T]) -> T:
             keep_alive.start(done.set)
             future.add_done_callback(lambda _: hub_loop.run_callback_threadsafe(done.set))
             done.wait()
-    return future.result()
+    return platform.wait_interruptibly(future)
 
 
 def start_native_loop(make: Callable[[], Awaitable[T]]) -> Future[T]:

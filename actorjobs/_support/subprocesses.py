@@ -12,8 +12,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
+
+from actorjobs._support import platform
 
 TERMINATE_TIMEOUT = 2.0
 
@@ -36,7 +37,7 @@ def stop_subprocesses(seconds: float = TERMINATE_TIMEOUT) -> None:
     while time.monotonic() < deadline and any(_find_descendants()):
         terminate_subprocesses()  # Repeat this, because a handler may start another subprocess.
         time.sleep(0.02)
-    _send_signal(signal.SIGKILL, set(_find_descendants()))
+    _send_signal(platform.SIGKILL, set(_find_descendants()))
 
 
 def _send_signal(signal_number: int, pids: set[int]) -> None:
@@ -51,7 +52,7 @@ def _find_descendants() -> Iterator[int]:
     This includes processes that were orphaned when `terminate_subprocesses` stopped
     their parent.
     """
-    parents = dict(_list_session_processes()) if sys.platform == "linux" else {}
+    parents = platform.list_session_processes()
     parents.pop(_get_resource_tracker_pid(), 0)
     parents.pop(os.getpid(), 0)
     for pid in parents:
@@ -60,16 +61,6 @@ def _find_descendants() -> Iterator[int]:
             ancestor = parents[ancestor]
         if ancestor == os.getpid() or ancestor in _terminated:
             yield pid
-
-
-def _list_session_processes() -> Iterator[tuple[int, int]]:
-    """Yield the ID and parent ID of each live process in this session."""
-    session = os.getsid(0)
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # The process has just exited.
-            state, parent, _group, process_session = path.read_text(errors="replace").rpartition(")")[2].split()[:4]
-            if int(process_session) == session and state not in "ZX":
-                yield int(path.parent.name), int(parent)
 
 
 def _get_resource_tracker_pid() -> int:

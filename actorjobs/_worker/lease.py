@@ -29,12 +29,13 @@ from collections.abc import Container, Sequence, Set
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import TextIO
+from typing import BinaryIO
 from weakref import WeakSet
 
 from actorjobs._model.run import new_id
 from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.records import WorkerInfo
+from actorjobs._support import platform
 from actorjobs._support.clock import Clock
 from actorjobs._support.lease import DEFAULT_LEASE, MIN_LEASE, LeaseTiming
 
@@ -230,9 +231,8 @@ class Lease:
 class LockFile:
     """A file that this process keeps locked for the duration of its lease.
 
-    The kernel releases the lock when the process dies. The lock uses `flock`, because
-    POSIX record locks are lost when any descriptor for the file is closed. The file is
-    empty unless the process has surrendered its runs.
+    The kernel releases the lock when the process dies. The file is empty unless the
+    process has surrendered its runs.
     """
 
     def __init__(self, owner: str) -> None:
@@ -240,7 +240,7 @@ class LockFile:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path = directory / f"{owner}.lock"
         temporary = directory / f"{owner}.new"
-        self._file: TextIO | None = temporary.open("w")
+        self._file: BinaryIO | None = platform.create_deletable_file(temporary)
         _lock(self._file)
         temporary.rename(self.path)  # Renaming after locking means that no process ever sees the file unlocked.
         _held_locks.add(self)
@@ -269,11 +269,11 @@ def _close_inherited_locks() -> None:
         lock.close()
 
 
-os.register_at_fork(after_in_child=_close_inherited_locks)
+platform.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 def lock_directory() -> Path:
-    return Path(tempfile.gettempdir()) / f"actorjobs-{os.getuid()}"
+    return Path(tempfile.gettempdir()) / f"actorjobs-{platform.user_id()}"
 
 
 def has_died(worker: WorkerInfo) -> bool | None:
@@ -289,7 +289,7 @@ def has_died(worker: WorkerInfo) -> bool | None:
     if worker.lock_path is None or worker.host != host_name() or worker.boot_id != boot_id():
         return None
     try:
-        with Path(worker.lock_path).open("r") as file:
+        with Path(worker.lock_path).open("rb") as file:
             if _lock(file):
                 return True
             return None if os.fstat(file.fileno()).st_size else False
@@ -297,15 +297,13 @@ def has_died(worker: WorkerInfo) -> bool | None:
         return None
 
 
-def _lock(file: TextIO) -> bool:
-    """Lock the file, or return `False` if another process holds the lock."""
-    import fcntl  # Clients import this module on Windows, which has no `fcntl`.
-
+def _lock(file: BinaryIO) -> bool:
+    """Lock the file, or return `False` if another process may hold the lock."""
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        platform.lock_file(file.fileno())
     except BlockingIOError:
         return False
-    return True
+    return platform.HAS_FILE_LOCKS
 
 
 def find_stale_locks(exclude: Container[str]) -> list[str]:
@@ -313,7 +311,7 @@ def find_stale_locks(exclude: Container[str]) -> list[str]:
     owners: list[str] = []
     for path in lock_directory().glob("*.lock"):
         if path.stem not in exclude:
-            with suppress(OSError), path.open("r") as file:
+            with suppress(OSError), path.open("rb") as file:
                 if _lock(file):
                     owners.append(path.stem)
         if len(owners) == MAX_STALE_LOCKS:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import shutil
 import signal
@@ -11,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +17,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._isolation.lifeline import Lifeline
 from actorjobs._isolation.parent import fork_server
+from actorjobs._support import platform
 from tests.conftest import MakeRuntime
 from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
@@ -267,15 +266,11 @@ async def test_hazard_falls_back_to_spawning_with_one_warning(app: App, reason: 
     assert reason in warning
 
 
-async def test_other_platforms_spawn(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(fork_server, "sys", SimpleNamespace(platform="darwin"))
-    caplog.set_level(logging.INFO)
+async def test_other_platforms_spawn(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "CAN_FORK", False)
     async with make_runtime(isolated_jobs.recycled):
         pids = [await (await isolated_jobs.recycled.dispatch()).result(timeout=TIMEOUT_SECONDS) for _ in range(3)]
         assert parent_of(pids[-1]) == os.getpid()
-    assert caplog.messages.count("Spawning child processes because forking is unsafe on this platform") == 1
 
 
 def test_gevent_is_a_hazard() -> None:

@@ -26,6 +26,7 @@ from actorjobs._cli.output import print_error, print_line
 from actorjobs._cli.worker.process import exit_status
 from actorjobs._model.run import RunState
 from actorjobs._runtime import Runtime
+from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import configure_logs
@@ -51,6 +52,7 @@ def try_celery(
     Runs until SIGTERM or SIGINT. It needs no code changes or deployment and leaves
     nothing behind. Tasks that have started will finish even if you kill the command.
     """
+    platform.require_posix("`actorjobs try celery`", "Run `actorjobs bridge celery` instead")
     options = [f"--task={task or ''}", f"--port={port}", "--force" if force else "--no-force"]
     raise typer.Exit(_run_detached(["canary", *options, "--", celery_app]))
 
@@ -75,7 +77,7 @@ def _run_detached(arguments: Sequence[str]) -> int:
             for output in outputs:
                 output.copy()
             if status is not None:
-                if status == -signal.SIGKILL:
+                if status == -platform.SIGKILL:
                     print_error(f"Process {process.pid} was killed. The next canary will list the interrupted tasks.")
                 return exit_status(status)
             if signals and not child_stdin.closed:
@@ -97,7 +99,8 @@ class _OutputRelay:
 
     def copy(self) -> None:
         """Copy any new output to the stream."""
-        data = os.pread(self._fd, max(os.fstat(self._fd).st_size - self._copied, 0), self._copied)
+        size = max(os.fstat(self._fd).st_size - self._copied, 0)
+        data = platform.read_at(self._fd, size, self._copied)
         if data:
             self._copied += len(data)
             self._stream.write(data.decode(self._stream.encoding, "ignore"))

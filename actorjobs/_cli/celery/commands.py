@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 from contextlib import AbstractAsyncContextManager
 from importlib import import_module
 from pathlib import Path
@@ -18,6 +17,7 @@ from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.output import print_line
 from actorjobs._cli.scaffold.files import write_new
 from actorjobs._runtime import Runtime
+from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
@@ -100,8 +100,8 @@ def _get_module_name(file: Path) -> str:
 
     A file outside that directory is assumed to be directly on the import path.
     """
-    parts = Path(os.path.relpath(file)).with_suffix("").parts
-    return file.stem if os.pardir in parts else ".".join(parts)
+    path = Path(os.path.abspath(file)).with_suffix("")
+    return ".".join(path.relative_to(Path.cwd()).parts) if path.is_relative_to(Path.cwd()) else file.stem
 
 
 def load_celery_app(name: str) -> tuple[Any, str]:
@@ -129,8 +129,6 @@ def require_celery() -> None:
 async def _serve(runtime: Runtime, bridge: AbstractAsyncContextManager[object], service_name: str) -> None:
     """Keep the bridge open until a signal arrives."""
     stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    platform.on_stop_signal(stop.set)
     async with configure(service_name=service_name), runtime.client(), bridge:
         await stop.wait()

@@ -21,6 +21,7 @@ from actorjobs._cli.app_loader import load_app_if_any, load_object
 from actorjobs._cli.connection import AppOption, system_user
 from actorjobs._cli.output import print_line
 from actorjobs._runtime import Runtime
+from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import configure_logs
 
@@ -136,7 +137,7 @@ async def serve(
         port = socket.getsockname()[1]
         async with nullcontext() if runtime.is_open else runtime.client():
             print_line(f"Dashboard for {runtime.store.url} at http://{url_host}:{port}{root_path}/{start}")
-            for number in (signal.SIGINT, signal.SIGTERM):
+            for number in platform.STOP_SIGNALS:
                 signal.signal(number, _ignore_signal)  # Uvicorn re-raises the signal after shutdown.
             await Server(config).serve(sockets=[socket])
 

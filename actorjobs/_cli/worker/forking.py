@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import os
 import select
 import selectors
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from types import FrameType

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import logging
 import os
-import signal
 import sys
 import threading
 import time
@@ -15,19 +14,19 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._isolation.bootstrap import may_fork
-from actorjobs._isolation.forking import flush_files
-from actorjobs._isolation.parent.fork_server import prefork
+from actorjobs._isolation.process_state import flush_files
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
+from actorjobs._support import platform
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
@@ -36,6 +35,9 @@ from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry._tracing.tracer import FAILURES
 from actorjobs.telemetry.setup import Telemetry, configure, is_disabled
+
+if TYPE_CHECKING or platform.CAN_FORK:
+    from actorjobs._isolation.parent.fork_server import prefork  # type: ignore[attr-defined, unused-ignore]
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -93,11 +95,11 @@ def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
     needs_fork_server = any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
     # Fork before telemetry and the runtime start threads and open connections.
-    with prefork() if needs_fork_server else nullcontext():
-        return _run_worker(runtime, options, notifier, _take_parent_pipe())
+    with prefork() if needs_fork_server and platform.CAN_FORK else nullcontext():
+        return _run_worker(runtime, options, notifier, take_parent_pipe())
 
 
-def _take_parent_pipe() -> int | None:
+def take_parent_pipe() -> int | None:
     """Move the parent's pipe off standard input, where subprocesses would read from it."""
     if not os.environ.pop(CHILD_VARIABLE, None):
         return None
@@ -247,8 +249,7 @@ class _WorkerProcess:
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_signal)
+        platform.on_stop_signal(self._on_signal)
         if parent_pipe is not None:
             threading.Thread(
                 target=self._watch_parent, args=(loop, parent_pipe), daemon=True, name="parent-watch"

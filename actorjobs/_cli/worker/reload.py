@@ -10,7 +10,6 @@ import asyncio
 import importlib.util
 import logging
 import os
-import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from pathlib import Path
 from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, exit_status
+from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
 
@@ -55,9 +55,7 @@ class _Reloader:
         self._is_child_stopping = False
 
     async def run(self) -> int:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_signal)
+        platform.on_stop_signal(self._on_signal)
         watch_task = start_task(self._watch())
         supervise_task = start_task(self._supervise())
         await asyncio.wait((watch_task, supervise_task), return_when=asyncio.FIRST_COMPLETED)
@@ -127,7 +125,7 @@ class _Reloader:
     def _send_sigterm(self) -> None:
         if self._child is not None and self._child.returncode is None:
             self._is_child_stopping = True
-            self._child.send_signal(signal.SIGTERM)
+            platform.send_sigterm(self._child)
 
 
 async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
@@ -145,6 +143,7 @@ async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
         env=os.environ | {CHILD_VARIABLE: "1"},
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         start_new_session=True,
+        creationflags=platform.NEW_PROCESS_GROUP,
     )
 
 

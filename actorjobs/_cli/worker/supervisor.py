@@ -6,6 +6,10 @@ the memory of the imported modules.
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import logging
 import os
 import signal

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import socket
 from types import TracebackType
 from typing import Self
+
+from actorjobs._support import platform
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -68,7 +69,7 @@ class SystemdNotifier:
         # A leading @ stands for the null byte that starts an abstract socket's name.
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
+            with platform.create_unix_datagram_socket() as client:
                 client.sendto("\n".join(lines).encode(), address)
         except OSError as error:
             logger.warning("Failed to send %s to systemd: %s", lines[0], error)

@@ -11,12 +11,16 @@ worker still sees the pipe close when the child exits.
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import atexit
 import os
 import select
 import signal
+import socket
 import struct
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -26,6 +30,7 @@ from typing import Any, Final, NoReturn, cast
 from actorjobs._isolation import child_guard, forking, lifeline
 from actorjobs._isolation.child import main as child
 from actorjobs._isolation.child.pipe import Pipe
+from actorjobs._isolation.process_state import flush_files
 
 STATUS: Final = struct.Struct("?i")
 """A record on a status pipe: `(False, process ID)` or `(True, exit status)`."""
@@ -91,10 +96,17 @@ class _Server:
                 if fd == self._wakeup_reader:
                     os.read(fd, 1024)
                     self._reap()
-                elif (descriptors := self._pipe.receive_descriptors(_DESCRIPTORS_PER_REQUEST)) is not None:
+                elif (descriptors := self._receive_descriptors()) is not None:
                     self._fork(descriptors)
                 else:
                     return
+
+    def _receive_descriptors(self) -> list[int] | None:
+        """Receive a request, or return `None` if the pipe has closed."""
+        data, descriptors, _flags, _address = socket.recv_fds(self._pipe.get_socket(), 1, _DESCRIPTORS_PER_REQUEST)
+        for fd in descriptors:
+            os.set_inheritable(fd, False)
+        return descriptors if data else None
 
     def _fork(self, descriptors: list[int]) -> None:
         """Fork a child. If that fails, the worker sees the status pipe close."""
@@ -157,6 +169,6 @@ def _run_and_exit(target: Callable[[], None]) -> NoReturn:
             traceback.print_exc()
         cast("Any", threading)._shutdown()  # Join non-daemon threads, as `multiprocessing` does.
         atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]
-        forking.flush_files()
+        flush_files()
     finally:
         os._exit(status)

@@ -5,17 +5,15 @@ It then performs one attempt at a time. The worker holds the other end of the pi
 
 A child never outlives its worker. When the pipe closes, a thread kills the child and
 all of its subprocesses. If that thread is blocked, the Linux kernel kills a spawned
-child a second later. A forked child is killed immediately through its lifeline.
+child a second later. A forked child is killed immediately through its lifeline, and a
+child on Windows through its job object.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import ctypes
 import logging
-import os
-import signal
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext, suppress
@@ -28,14 +26,15 @@ from actorjobs import _codec as codec
 from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
-from actorjobs._isolation import child_guard, forking
+from actorjobs._isolation import child_guard
 from actorjobs._isolation.child.main_thread import MainThread
-from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests, terminate
+from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests
 from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
 from actorjobs._isolation.import_names import import_object, load_main
 from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message
+from actorjobs._isolation.process_state import restore_environment
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
 from actorjobs._jobs import Actor, Definition, DurableContext, JobContext, get_definition
 from actorjobs._jobs.chunks import ChunkContext, Payloads
@@ -47,6 +46,7 @@ from actorjobs._jobs.logs import KeepLogs, LogSink
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
 from actorjobs._model.run import CancelReason
+from actorjobs._support import platform
 from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid, RestartActor
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("actorjobs.worker")
 
-PR_SET_PDEATHSIG: Final = 1
 FLUSH_SECONDS: Final = 1.5
 """The timeout for flushing spans, in seconds.
 
@@ -69,8 +68,8 @@ OOM_SCORE_ADJUSTMENT: Final = 300
 
 def main(fd: int, parent: int) -> None:
     """Run a child that the worker with process ID `parent` has spawned."""
-    _exit_with_parent(parent)
-    run(fd)
+    platform.configure_output()
+    run(platform.attach_to_parent(parent, fd))
 
 
 def run(fd: int) -> None:
@@ -308,24 +307,8 @@ def _journal_options(message: Message, definition: Definition, inserted_at: date
     )
 
 
-def _exit_with_parent(parent: int) -> None:
-    if sys.platform == "linux":
-        # When the worker dies, the kernel sends SIGHUP (signal 1). The signal handler is the C function `alarm`, so the
-        # signal calls `alarm(1)`, which ends this process a second later. That gives the pipe's thread time to kill
-        # this process's subprocesses, which an immediate SIGKILL would leave running.
-        libc = ctypes.CDLL(None)
-        libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
-        libc.signal.restype = ctypes.c_void_p
-        libc.signal(signal.SIGHUP, ctypes.cast(libc.alarm, ctypes.c_void_p))
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGALRM))
-        libc.prctl(PR_SET_PDEATHSIG, signal.SIGHUP, 0, 0, 0)
-    if os.getppid() != parent:
-        terminate()  # The worker died before the parent-death signal was set up.
-
-
 def _raise_oom_score() -> None:
-    with suppress(OSError, ValueError), open("/proc/self/oom_score_adj", "r+") as file:
+    with suppress(OSError, ValueError), open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:
         score = min(int(file.read()) + OOM_SCORE_ADJUSTMENT, 1000)
         file.seek(0)
         file.write(str(score))
@@ -340,7 +323,7 @@ def receive_setup(pipe: Pipe) -> Message:
     set_levels(setup["levels"])
     sys.argv[:] = setup["argv"]
     if "environment" in setup:
-        forking.restore_environment(setup["environment"])
+        restore_environment(setup["environment"])
     return setup
 
 

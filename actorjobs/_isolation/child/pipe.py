@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import select
-import signal
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -23,6 +21,7 @@ from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.streams import Source, StreamEntry
 from actorjobs._model.transaction import Transaction
+from actorjobs._support import platform
 from actorjobs._support.framework_hooks import is_caller_in_atomic_block, is_in_atomic_block
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import ContextMissing, InvalidOption
@@ -43,14 +42,14 @@ class Pipe:
         self._socket: socket.socket | None = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
         self._socket.setblocking(True)  # The application may have called `socket.setdefaulttimeout`.
-        self._pipe_descriptors = {fd: _identify_file(fd)}
+        self._pipe_descriptors = {fd: platform.identify_descriptor(fd)}
         self._descriptors = self._pipe_descriptors
         self._send_lock = threading.Lock()
         self._request_ids = itertools.count(1)
         self._pending: dict[int, Future[Any]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
-        os.register_at_fork(after_in_child=self._close_after_fork)
+        platform.register_at_fork(after_in_child=self._close_after_fork)
 
     def _close_after_fork(self) -> None:
         """Close the socket, which a forked process must not use or keep open."""
@@ -70,7 +69,7 @@ class Pipe:
             try:
                 self._socket.sendall(data)
             except OSError:
-                terminate()
+                platform.exit_with_descendants()
         return True
 
     def _check_descriptors(self) -> None:
@@ -79,19 +78,15 @@ class Pipe:
         The descriptor's number may have been reused for another file, which must not be
         written to.
         """
-        if any(_identify_file(fd) != identity for fd, identity in self._descriptors.items()):
+        if any(platform.identify_descriptor(fd) != identity for fd, identity in self._descriptors.items()):
             os._exit(DISCONNECTED)  # The worker kills this process's subprocesses.
 
     def receive(self) -> Message:
         return unpack(self._read_exactly(read_size(self._read_exactly(HEADER.size))))
 
-    def receive_descriptors(self, count: int) -> list[int] | None:
-        """Receive up to `count` descriptors, or return `None` if the pipe has closed."""
+    def get_socket(self) -> socket.socket:
         assert self._socket is not None
-        data, descriptors, _flags, _address = socket.recv_fds(self._socket, 1, count)
-        for fd in descriptors:
-            os.set_inheritable(fd, False)
-        return descriptors if data else None
+        return self._socket
 
     def fileno(self) -> int:
         return next(iter(self._pipe_descriptors))
@@ -115,15 +110,13 @@ class Pipe:
                 self._await_message()
                 self._on_message(self.receive())
         finally:
-            terminate()
+            platform.exit_with_descendants()
 
     def _await_message(self) -> None:
-        poll = select.poll()
-        poll.register(self.fileno(), select.POLLIN)
         while True:
-            events = poll.poll(POLL_INTERVAL * 1000)
+            is_readable = platform.wait_readable(self.fileno(), POLL_INTERVAL)
             self._check_descriptors()
-            if events:
+            if is_readable:
                 return
 
     def _on_message(self, message: Message) -> None:
@@ -140,7 +133,7 @@ class Pipe:
         """Deliver messages to the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._descriptors = self._pipe_descriptors | {
-            fd: _identify_file(fd) for fd in _get_loop_descriptors(self._loop)
+            fd: platform.identify_descriptor(fd) for fd in _get_loop_descriptors(self._loop)
         }
 
     def detach(self) -> None:
@@ -197,15 +190,6 @@ class Requests:
         return await asyncio.wrap_future(self.send(method, **params))
 
 
-def _identify_file(fd: int) -> tuple[int, int] | None:
-    """Return the descriptor's device and inode, or `None` if it is closed."""
-    try:
-        stat = os.fstat(fd)
-    except OSError:
-        return None
-    return stat.st_dev, stat.st_ino
-
-
 def _get_loop_descriptors(loop: asyncio.AbstractEventLoop) -> list[int]:
     """Return the event loop's internal file descriptors, which no public API exposes.
 
@@ -213,13 +197,6 @@ def _get_loop_descriptors(loop: asyncio.AbstractEventLoop) -> list[int]:
     """
     resources: list[Any] = [getattr(loop, name, None) for name in ("_selector", "_ssock", "_csock")]
     return [resource.fileno() for resource in resources if hasattr(resource, "fileno")]
-
-
-def terminate() -> None:
-    """Kill this process and all of its subprocesses."""
-    if os.getpgrp() == os.getpid():
-        os.killpg(0, signal.SIGKILL)
-    os._exit(1)
 
 
 class PipeBackend:

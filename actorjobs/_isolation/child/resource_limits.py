@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import math
+import mmap
 import os
-import resource
 from typing import Final
 
 from actorjobs import _codec as codec
+from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
 
 _EXHAUSTION_ERRNOS: Final = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
@@ -40,9 +40,9 @@ class ResourceLimits:
                     f"Expected memory= to exceed the {self._baseline_memory:,} bytes that the child process uses "
                     f"before its first run, got {self._memory:,}. Increase the limit."
                 )
-            _lower_limit(resource.RLIMIT_AS, self._memory)
+            platform.lower_limit("memory", self._memory)
         if self._files is not None:
-            _lower_limit(resource.RLIMIT_NOFILE, self._files)
+            platform.lower_limit("files", self._files)
 
     def measure_baseline(self) -> None:
         """Record the current usage, which `is_near_limit` does not count as leaked."""
@@ -52,10 +52,7 @@ class ResourceLimits:
     def apply_cpu(self) -> None:
         """Allow another `cpu` seconds of CPU time, rounded up to a whole second."""
         if self._cpu is not None:
-            usage = resource.getrusage(resource.RUSAGE_SELF)
-            soft = math.ceil(usage.ru_utime + usage.ru_stime + self._cpu)
-            hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
-            resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
+            platform.extend_cpu_limit(self._cpu)
 
     def is_near_limit(self) -> bool:
         """Return whether earlier runs leaked over half of the spare memory or files."""
@@ -72,28 +69,18 @@ def is_resource_error(error: BaseException) -> bool:
     )
 
 
-def _lower_limit(kind: int, value: int) -> None:
-    """Lower the soft and hard limits, so that the handler cannot raise them again.
-
-    An existing hard limit that is lower stays in effect.
-    """
-    hard = resource.getrlimit(kind)[1]
-    value = value if hard == resource.RLIM_INFINITY else min(value, hard)
-    resource.setrlimit(kind, (value, value))
-
-
 def resident_memory(pid: int) -> int:
     """Return a process's resident memory in bytes, or 0 if it cannot be read."""
-    return _read_pages(str(pid), 1) * resource.getpagesize()
+    return _read_pages(str(pid), 1) * mmap.PAGESIZE
 
 
 def _read_address_space() -> int:
-    return _read_pages("self", 0) * resource.getpagesize()
+    return _read_pages("self", 0) * mmap.PAGESIZE
 
 
 def _read_pages(process: str, field: int) -> int:
     try:
-        with open(f"/proc/{process}/statm") as file:
+        with open(f"/proc/{process}/statm", encoding="ascii") as file:
             return int(file.read().split()[field])
     except OSError:
         return 0

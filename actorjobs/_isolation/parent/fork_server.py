@@ -7,12 +7,15 @@ interpreter that imports the application when the first child is needed.
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import asyncio
 import logging
 import os
 import signal
 import socket
-import sys
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
@@ -27,8 +30,8 @@ from actorjobs._isolation.parent.process import (
     SHUTDOWN_TIMEOUT,
     START_SECONDS,
     ProcessHandle,
-    SpawnedProcess,
     describe_status,
+    spawn,
     start_error,
 )
 from actorjobs._tasks import start_task
@@ -90,7 +93,7 @@ def _fork_server() -> _Connection:
 async def _spawn_server() -> _Connection:
     with _open_channel() as (worker_socket, server_socket, lifeline):
         descriptors = (server_socket.fileno(), lifeline.reader)
-        process = await SpawnedProcess.start(server.__name__, descriptors, pass_fds=descriptors)
+        process = await spawn(server.__name__, descriptors, pass_fds=descriptors)
         return _Connection(process, worker_socket, lifeline)
 
 
@@ -199,10 +202,6 @@ class ForkServer:
                 self._connection.sock.shutdown(how)
 
     async def _supervise(self, setup: Message) -> None:
-        if sys.platform != "linux":
-            self._hazard = forking.UNSUPPORTED_PLATFORM
-            logger.info("Spawning child processes because %s", self._hazard)
-            return
         if self._connection is not None:
             self._ready.set_result(None)
         else:

@@ -10,7 +10,7 @@ import asyncio
 from contextvars import Context
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import restart_actors
@@ -19,14 +19,17 @@ from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.parent.actor import ActorProxy
-from actorjobs._isolation.parent.fork_server import ForkServer
 from actorjobs._isolation.parent.process import SHUTDOWN_TIMEOUT, ChildKind, ChildProcess, Fork
 from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Actor, Definition, Process
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
+
+if TYPE_CHECKING or platform.CAN_FORK:
+    from actorjobs._isolation.parent.fork_server import ForkServer  # type: ignore[attr-defined, unused-ignore]
 
 IDLE_SECONDS: Final = 60.0
 
@@ -49,7 +52,7 @@ class ProcessPool:
         self._orphans: set[ChildProcess] = set()
         """Children that are still starting although their attempt was canceled."""
         self._idle: dict[ChildProcess, asyncio.TimerHandle] = {}
-        self._fork_server = ForkServer.adopt()
+        self._fork_server = ForkServer.adopt() if platform.CAN_FORK else None
         self._is_closed = False
 
     def new_actor(self, kind: type[Actor], process: Process) -> Actor:
@@ -138,7 +141,7 @@ class ProcessPool:
 
         Only an attempt starts a server, so one that keeps dying cannot cause a hot loop.
         """
-        if self._is_closed:
+        if self._is_closed or not platform.CAN_FORK:
             return None
         if self._fork_server is None or self._fork_server.needs_replacement:
             self._fork_server = ForkServer(self._setup.message(for_fork_server=True))

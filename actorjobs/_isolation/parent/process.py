@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,15 +12,17 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from actorjobs._isolation import forking, messages
+from actorjobs._isolation import messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
 from actorjobs._isolation.logs import replay_record
 from actorjobs._isolation.messages import Message, ProtocolError, encode_error
+from actorjobs._isolation.process_state import capture_environment
 from actorjobs._isolation.protocol import decode_result_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Process
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
+from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import ContextMissing, ProcessDied
 
@@ -36,7 +37,7 @@ DRAIN_TIMEOUT: Final = 0.5
 
 _CHILD_MODULE: Final = "actorjobs._isolation.child.main"
 _BOOTSTRAP_CODE: Final = "import sys; sys.path[:] = sys.argv[1:]; from {module} import main; main(*{arguments})"
-_HINTS: Final = {signal.SIGKILL: " (probably out of memory)", signal.SIGXCPU: " (it exceeded its cpu= limit)"}
+_HINTS: Final = {"SIGKILL": " (probably out of memory)", "SIGXCPU": " (it exceeded its cpu= limit)"}
 
 
 class ChildKind(NamedTuple):
@@ -71,50 +72,17 @@ Fork: TypeAlias = Callable[[int], Awaitable[ProcessHandle | None]]
 """A function that forks a child for a socket descriptor, or returns `None` if it cannot."""
 
 
-class SpawnedProcess:
-    """A new interpreter that is a direct child of the worker."""
+async def spawn(module: str, arguments: tuple[int, ...], *, pass_fds: Sequence[int]) -> ProcessHandle:
+    """Start an interpreter that calls the module's `main` with the arguments.
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.pid = process.pid
-        self._process = process
-        self._is_reaped = False
-
-    @classmethod
-    async def start(cls, module: str, arguments: tuple[int, ...], *, pass_fds: Sequence[int]) -> SpawnedProcess:
-        """Start an interpreter that calls the module's `main` with the arguments.
-
-        Raises:
-            OSError: The system cannot start another process.
-        """
-        # Spawn from this thread, because a child receives its parent-death signal when
-        # the thread that started it exits.
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *_get_interpreter_flags(),
-            "-c",
-            _BOOTSTRAP_CODE.format(module=module, arguments=arguments),
-            # Pass this process's `sys.path`, so that the child imports the same library
-            # and its working directory does not shadow any module.
-            *map(str, sys.path),
-            pass_fds=pass_fds,
-            stdin=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-        return cls(process)
-
-    @property
-    def returncode(self) -> int | None:
-        return self._process.returncode
-
-    async def wait(self) -> None:
-        await self._process.wait()
-        self.kill()  # Its subprocesses may still be running.
-        self._is_reaped = True
-
-    def kill(self) -> None:
-        if not self._is_reaped:  # Once the process is reaped, its ID may be reused.
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
+    Raises:
+        OSError: The system cannot start another process.
+    """
+    code = _BOOTSTRAP_CODE.format(module=module, arguments=arguments)
+    # Pass this process's `sys.path`, so that the child imports the same library and its
+    # working directory does not shadow any module.
+    command = [*_get_interpreter_flags(), "-c", code, *map(str, sys.path)]
+    return await platform.SpawnedProcess.start(command, pass_fds=pass_fds)
 
 
 class ChildProcess:
@@ -156,17 +124,17 @@ class ChildProcess:
         Raises:
             OSError: The system cannot start another process.
         """
-        parent_socket, child_socket = socket.socketpair()
+        parent_socket, child_socket = platform.create_socket_pair()
         with child_socket:
             fd = child_socket.fileno()
-            reader, writer = await asyncio.open_unix_connection(sock=parent_socket)
+            reader, writer = await platform.open_streams(parent_socket)
             try:
                 process = None if fork is None else await fork(fd)
                 if process is None:
-                    process = await SpawnedProcess.start(_CHILD_MODULE, (fd, os.getpid()), pass_fds=(fd,))
+                    process = await spawn(_CHILD_MODULE, (fd, os.getpid()), pass_fds=(fd,))
                 else:
                     # The fork server has imported the application, but its environment may be outdated.
-                    setup = {**setup, "main": None, "handlers": (), "environment": forking.capture_environment()}
+                    setup = {**setup, "main": None, "handlers": (), "environment": capture_environment()}
             except BaseException:
                 writer.close()
                 raise
@@ -393,7 +361,7 @@ def describe_status(status: int | None) -> str:
         number = signal.Signals(-status)
     except ValueError:
         return f"was killed by signal {-status}"
-    return f"was killed by {number.name}{_HINTS.get(number, '')}"
+    return f"was killed by {number.name}{_HINTS.get(number.name, '')}"
 
 
 def _get_interpreter_flags() -> list[str]:

@@ -6,7 +6,6 @@ inherit the current context.
 
 from __future__ import annotations
 
-import os
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
+from actorjobs._support import platform
 from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
 
@@ -304,7 +304,7 @@ def _reset_after_fork() -> None:
     _open.clear()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+platform.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def find_dispatcher(job: str) -> Dispatcher:

@@ -30,7 +30,8 @@ class Process:
     and if importing the application starts threads or opens connections.
 
     Resource limits are enforced with `setrlimit`. A child process is replaced once
-    earlier runs have leaked more than half of its `memory` or `files` limit.
+    earlier runs have leaked more than half of its `memory` or `files` limit. On
+    Windows, starting a worker for a job or queue with a limit raises `InvalidOption`.
 
     Attributes:
         memory: The address space limit in bytes, or `None`.

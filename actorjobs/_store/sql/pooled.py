@@ -23,6 +23,7 @@ from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
 from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
+from actorjobs._support import platform
 from actorjobs.errors import ActorJobsError, InvalidOption, describe
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -382,5 +383,4 @@ def set_tcp_timeouts(driver_connection: Any, overrides: Mapping[str, int] | None
     options = {**_SOCKET_OPTIONS, **(overrides or {})}
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, options.pop("SO_KEEPALIVE", 1))
     for name, value in options.items():
-        if hasattr(socket, name):  # macOS supports only some of these options.
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        platform.set_tcp_option(sock, name, value)

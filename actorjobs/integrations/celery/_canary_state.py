@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from typing import Final
 
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store import open_store
+from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import ActorJobsError
 
@@ -42,7 +44,7 @@ async def find_interrupted_tasks() -> list[str]:
     for store in sorted(Path(gettempdir()).glob(f"{PREFIX}*/{STORE}")):  # noqa: ASYNC240
         directory = store.parent
         with suppress(OSError):  # The canary is still running, or has just exited.
-            if directory.lstat().st_uid == os.getuid():
+            if directory.lstat().st_uid == platform.user_id():
                 with _lock_directory(directory):
                     lines += await _describe_interrupted(directory)
     return lines
@@ -69,18 +71,16 @@ async def _describe_interrupted(directory: Path) -> list[str]:
             f"A killed canary interrupted {run.job}[{run.meta['celery']['id']}] (run {run.id}). {outcome}"
             for run in runs
         ),
-        f"To see the arguments, run `ACTORJOBS_STORE_URL={url} actorjobs runs show RUN`. "
+        f"To see the arguments, run `ACTORJOBS_STORE_URL={shlex.quote(url)} actorjobs runs show RUN`. "
         f"Delete {directory} when you are done.",
     ]
 
 
 @contextmanager
 def _lock_directory(directory: Path) -> Generator[None]:
-    import fcntl  # Clients import this package on Windows, which has no `fcntl`.
-
     file = os.open(directory, os.O_RDONLY)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        platform.lock_file(file)
         yield
     finally:
         os.close(file)

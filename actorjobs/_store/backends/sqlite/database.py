@@ -14,7 +14,6 @@ import asyncio
 import os
 import secrets
 import sqlite3
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -47,7 +46,9 @@ from actorjobs._store.sql.database import (
     unavailable_error,
     value_rejected,
 )
+from actorjobs._support import platform
 from actorjobs._support.greenlets import is_gevent_patched
+from actorjobs._support.platform import file_system
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -116,7 +117,9 @@ def _after_fork_in_child() -> None:
     _open_in_parent.update(Path(str(database.url.database)).resolve() for database in _open_databases)
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=lambda: _idle.release(), after_in_child=_after_fork_in_child)
+platform.register_at_fork(
+    before=_before_fork, after_in_parent=lambda: _idle.release(), after_in_child=_after_fork_in_child
+)
 
 
 class SqliteDatabase:
@@ -417,15 +420,10 @@ def _begin_write(connection: sqlite3.Connection, database: str, timeout: float) 
     Raises:
         sqlite3.OperationalError: The lock was not acquired within `timeout` seconds.
     """
-    try:
-        import fcntl
-    except ImportError:  # Windows runs only clients, which do not write constantly.
-        connection.execute("BEGIN IMMEDIATE")
-        return
     deadline = time.monotonic() + timeout
     descriptor = _open_lock_file(database)
     try:
-        _retry_while_locked(lambda: fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB), deadline)
+        _retry_while_locked(lambda: platform.lock_file(descriptor), deadline)
         # SQLite's own busy handler would sleep for up to 100 ms at a time.
         connection.execute("PRAGMA busy_timeout=0")
         _retry_while_locked(lambda: connection.execute("BEGIN IMMEDIATE"), deadline)
@@ -433,7 +431,7 @@ def _begin_write(connection: sqlite3.Connection, database: str, timeout: float) 
         connection.execute(f"PRAGMA busy_timeout={timeout * 1000:.0f}")
         # Closing alone would not unlock the file if this process has forked in the
         # meantime.
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        platform.unlock_file(descriptor)
         os.close(descriptor)
 
 
@@ -445,8 +443,8 @@ def _open_lock_file(database: str) -> int:
     descriptor = os.open(f"{database}-turn", os.O_RDONLY | os.O_CREAT, stat.st_mode & 0o666)
     # Keep the file accessible to the database's owner, as SQLite does for its own
     # files.
-    if os.geteuid() == 0:
-        os.fchown(descriptor, stat.st_uid, stat.st_gid)
+    if platform.is_root():
+        platform.copy_owner(stat, descriptor)
     return descriptor
 
 
@@ -474,8 +472,6 @@ def _retry_while_locked(call: Callable[[], object], deadline: float) -> None:
 
 
 def _validate_url(url: URL) -> URL:
-    if sys.platform == "win32":
-        raise InvalidOption("A SQLite store requires file locks that Windows does not support. Use another database.")
     if url.host or url.password:
         raise InvalidOption(
             "A SQLite URL cannot have a host or password. Expected sqlite:///relative.db or sqlite:////absolute.db."
@@ -503,21 +499,3 @@ def _validate_url(url: URL) -> URL:
             f"{path} is on a network file system ({kind}), where SQLite can lose data. Use a local disk."
         )
     return url
-
-
-def file_system(directory: Path) -> str | None:
-    """Return the type of a directory's file system, or `None` if it is unknown."""
-    try:
-        mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    resolved = directory.resolve()
-    closest_mount = Path()
-    kind: str | None = None
-    for line in mounts.splitlines():
-        _, mount_point, mount_type, *_ = line.split(" ")
-        mount = Path(mount_point.replace("\\040", " "))
-        if resolved.is_relative_to(mount) and len(mount.parts) >= len(closest_mount.parts):
-            closest_mount = mount
-            kind = mount_type
-    return kind

@@ -13,8 +13,10 @@ import os
 import socket
 import time
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
+
+from actorjobs._support import platform
 
 COMMITTED = b"c"
 PENDING = b"p"
@@ -39,8 +41,7 @@ def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None 
         names = [name for name in os.listdir(directory) if name != skip]
         if not names:
             return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.setblocking(False)
+        with platform.create_unix_datagram_socket() as sender:
             for name in names:
                 # A worker whose buffer is full is about to wake up anyway.
                 with suppress(OSError), _address(directory, name) as address:
@@ -83,7 +84,7 @@ def _share_like(database: str, directory: str, address: str) -> None:
     for path, permissions in ((directory, mode | searchable), (address, mode)):
         with suppress(PermissionError):  # The directory may belong to another user.
             os.chmod(path, permissions)
-            os.chown(path, stat.st_uid if os.geteuid() == 0 else -1, stat.st_gid)
+            platform.copy_owner(stat, path)
 
 
 class WakeupListener:
@@ -98,20 +99,20 @@ class WakeupListener:
     def bind(self, database: str, name: str) -> Generator[None]:
         loop = asyncio.get_running_loop()
         directory = wakeup_directory(database)
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
-            receiver.setblocking(False)
+        with ExitStack() as stack:
             try:
+                receiver = stack.enter_context(platform.create_unix_datagram_socket())
                 os.makedirs(directory, 0o700, exist_ok=True)
                 with _address(directory, name) as address:
                     receiver.bind(address)
                     _share_like(database, directory, address)
                 loop.add_reader(receiver.fileno(), self._receive, receiver)
-            except OSError:  # For example, the file system has no sockets.
+                stack.callback(loop.remove_reader, receiver.fileno())
+            except OSError:  # For example, the platform or the file system has no sockets.
                 self._is_bound = False
             try:
                 yield
             finally:
-                loop.remove_reader(receiver.fileno())
                 with suppress(OSError):
                     os.unlink(os.path.join(directory, name))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import signal
 import socket
 import threading
@@ -25,6 +24,7 @@ from kombu.utils.json import dumps, object_hook
 
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.context import current_context
+from actorjobs._support import platform
 from actorjobs.errors import Cancel, Fail, Snooze
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
@@ -186,15 +186,14 @@ def _time_limit(seconds: float | None) -> Generator[None]:
         if not is_finished:
             raise SoftTimeLimitExceeded
 
-    if is_main := threading.current_thread() is threading.main_thread():
-        # Celery uses the same signal. The handler stays installed, because the signal
-        # may arrive late.
-        signal.signal(signal.SIGUSR1, handle_signal)
+    # Celery uses the same signal. The handler stays installed, because the signal may
+    # arrive late.
+    send_signal = platform.install_interrupt(handle_signal)
 
     def interrupt() -> None:
         with lock:
-            if is_main and not is_finished:
-                signal.pthread_kill(thread.value, signal.SIGUSR1)
+            if send_signal is not None and not is_finished:
+                send_signal()
             elif not is_finished:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(SoftTimeLimitExceeded))
 
@@ -219,7 +218,7 @@ def _ignore_sigterm() -> None:
     if threading.current_thread() is threading.main_thread():
         # Use a no-op handler, because subprocesses would inherit `SIG_IGN`.
         previous = signal.signal(signal.SIGTERM, lambda _number, _frame: None)
-        os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, previous))
+        platform.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, previous))
 
 
 @cache

@@ -12,8 +12,10 @@ from typing import Any
 from django.core import mail
 from django.core.management.base import BaseCommand, CommandError
 
+from actorjobs._support import platform
+
 RUNTIME = "actorjobs.integrations.django.main:runtime"
-PROGRAM = (sys.executable, "-m", "actorjobs")
+PROGRAM = ("-m", "actorjobs")
 
 
 class Command(BaseCommand):
@@ -32,7 +34,7 @@ class Command(BaseCommand):
         parser.add_argument("--pythonpath")
         _, arguments = parser.parse_known_args(argv[2:])
         sys.stdout.flush()
-        os.execve(sys.executable, [*PROGRAM, *arguments], _environment())
+        platform.exec_python([*PROGRAM, *arguments], _environment())
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Pass all arguments, including options, through to `actorjobs`."""
@@ -55,7 +57,13 @@ class Command(BaseCommand):
         sys.stdout.flush()
         stdout, stderr = (subprocess.PIPE if options.get(name) else None for name in ("stdout", "stderr"))
         process = subprocess.run(
-            [*PROGRAM, *args], env=_environment(), stdout=stdout, stderr=stderr, text=True, check=False
+            [sys.executable, *PROGRAM, *args],
+            env=_environment(),
+            stdout=stdout,
+            stderr=stderr,
+            text=True,
+            encoding=platform.OUTPUT_ENCODING,
+            check=False,
         )
         self.stdout.write(process.stdout or "", ending="")
         self.stderr.write(process.stderr or "", style_func=str, ending="")
