@@ -41,3 +41,23 @@ jobs:
         with:
           persist-credentials: false
       - run: .ci/run
+
+  # The tests of `scripts/test --windows`. The runner's image includes PostgreSQL.
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 45
+    env:
+      ACTORJOBS_TEST_POSTGRES_URL: postgresql://postgres:root@127.0.0.1/postgres
+      ACTORJOBS_TEST_RABBITMQ_URL: amqp://guest:guest@127.0.0.1/
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7.0.0
+        with:
+          python-version: "3.11"
+      - run: Get-Service postgresql* | Set-Service -StartupType Manual -PassThru | Start-Service
+      - run: choco install rabbitmq --yes --no-progress
+      - run: python -m pip install "uv>=0.13,<1"
+      - run: python -m uv sync --locked --no-default-groups --group windows
+      - run: .venv/Scripts/python -m pytest "@tests/portability/selection.txt"
