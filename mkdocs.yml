@@ -72,6 +72,7 @@ nav:
       - docs/tutorial/2-web-app.md
       - docs/tutorial/3-tests.md
       - docs/tutorial/4-deploy.md
+      - docs/tutorial/windows.md
   - How-to guides:
       - Jobs:
           - docs/jobs/define.md

@@ -145,6 +145,7 @@ CHECKS: dict[str, Callable[[str], Any]] = {
     "ini": lambda text: configparser.ConfigParser(interpolation=None).read_string(text),
     "json": json.loads,
     "sql": skip_check,  # Saved as a file, and run by a `psql` command on the page.
+    "powershell": skip_check,  # Runs only on Windows.
     "text": skip_check,  # Output or a diagram.
     "mermaid": skip_check,  # Rendered in a browser by test_site.py.
 }
