@@ -13,6 +13,7 @@ from typing import Annotated, Any, BinaryIO
 import typer
 
 from actorjobs import _codec as codec
+from actorjobs._admin.messages import RunSync
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
@@ -79,11 +80,16 @@ def dispatch(
         telemetry.close()
 
 
+@contextmanager
+def _open_client(runtime: Runtime) -> Generator[RunSync]:
+    """Open the runtime's own connections, which Django's `client_sync()` does not."""
+    with Runtime.client_sync(runtime):
+        yield partial(Runtime.run_sync, runtime)
+
+
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
-    with runtime.client_sync():
-        [accepted] = runtime.run_sync(
-            partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)])
-        )
+    with _open_client(runtime) as run_sync:
+        [accepted] = run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
     with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
         if as_json:
             print_json({"id": accepted.id, "existing": accepted.existing})
@@ -95,11 +101,11 @@ def _dispatch_and_wait(
     runtime: Runtime, name: str, payload: Any, options: dict[str, Any], timeout: float | None, as_json: bool
 ) -> None:
     """Dispatch a run and print its redacted result, or raise the reason why it has none."""
-    with runtime.client_sync():
-        [handle] = runtime.run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
+    with _open_client(runtime) as run_sync:
+        [handle] = run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
         if not as_json:
             print_error(f"Waiting for run {handle.id}" + (" (existing)." if handle.existing else "."))
-        run, error = runtime.run_sync(partial(_wait, runtime, handle, timeout))
+        run, error = run_sync(partial(_wait, runtime, handle, timeout))
     with _fall_back_to_stderr(f"Dispatched run {handle.id}."):
         if as_json:
             print_json({"id": run.id, "existing": handle.existing, "state": run.state, "result": run.result})
@@ -143,7 +149,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
     """Dispatch a run per valid line, and exit with status 2 if any line is rejected."""
     accepted = 0
     rejected: list[tuple[int, str]] = []
-    with _open_input(file) as lines, runtime.client_sync(), progress_bar(hidden=as_json) as bar:
+    with _open_input(file) as lines, _open_client(runtime) as run_sync, progress_bar(hidden=as_json) as bar:
         task = bar.add_task(name, total=None)
         numbered = ((number, line.strip()) for number, line in enumerate(lines, start=1) if line.strip())
         while chunk := list(islice(numbered, CHUNK_SIZE)):
@@ -153,7 +159,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
                     rejected.append((number, str(error)))
-            runtime.run_sync(partial(dispatch_with_audit, runtime, envelopes))
+            run_sync(partial(dispatch_with_audit, runtime, envelopes))
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
     _print_summary(accepted, rejected, as_json)
