@@ -30,7 +30,13 @@ from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
-from actorjobs._support.framework_hooks import around_calls, call_with_hooks, find_test_thread, thread_hooks
+from actorjobs._support.framework_hooks import (
+    around_calls,
+    around_threads,
+    call_with_hooks,
+    enter_hooks,
+    find_test_thread,
+)
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
@@ -130,7 +136,7 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
     An error raised in the thread would form a reference cycle with its future.
     """
     try:
-        with thread_hooks():
+        with enter_hooks(around_threads):
             return work(), None
     except BaseException as error:
         return None, error

@@ -549,7 +549,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if isinstance(job, Envelope):
             check_envelope(job, self._registry)
         request = build_request(job, *args, **kwargs)
-        return request.build_handle(await self.accept(request.envelope, tx=request.tx), self)
+        return request.build_handle(await self.accept(request.envelope, tx=request.tx), self._handle_source)
 
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
@@ -584,13 +584,14 @@ class Runtime(DispatchMixin, Dispatcher):
         check_envelope_list(envelopes)
         sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
         accepted = await self.accept_many(sequence, tx=tx)
+        source = self._handle_source
         decoders = {job: self._registry.decoder(job) for job in {envelope.job for envelope in shared_views(sequence)}}
         return [
             RunHandle(
                 result.run_id,
                 job=envelope.job,
                 decode=decoders[envelope.job],
-                dispatcher=self,
+                dispatcher=source,
                 existing=result.existing,
             )
             for result, envelope in zip(accepted, shared_views(sequence), strict=True)
@@ -911,6 +912,11 @@ class Runtime(DispatchMixin, Dispatcher):
         if self._opened is not None:
             state = "client" if self._opened.worker is None else "open"
         return f"<Runtime {state}, {plural(len(self._registry.names), 'job')}, queues {sorted(self._registry.queues)}>"
+
+    @property
+    def _handle_source(self) -> Dispatcher:
+        """The dispatcher that has the runs that this runtime accepts for the calling code."""
+        return self
 
     @property
     def _client(self) -> Client:

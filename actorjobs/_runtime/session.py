@@ -53,6 +53,7 @@ from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import Clock, VirtualClock
+from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.journal import JournalWriter
@@ -410,6 +411,9 @@ class RuntimeSession(Client):
             self._registry.definitions, self._options.app, self._registry.names, actors, self._options.child_imports
         )
         if setup is None:
+            return None
+        if find_test_thread() or any(bridge.uses_test_database() for bridge in thread_bridges):
+            logger.info("Ignoring isolation= in this test, because a child process would not use the test's database")
             return None
         from actorjobs._isolation.parent.pool import ProcessPool
         from actorjobs._isolation.parent.runner import ChildProcessRunner

@@ -35,6 +35,10 @@ class ThreadBridge(Protocol):
         """Call a function if this thread is in an atomic block that later rolls back."""
         ...
 
+    def uses_test_database(self) -> bool:
+        """Return `True` if a test runner has replaced a database in this process only."""
+        ...
+
     def has_sync_caller(self) -> bool:
         """Return `True` if a thread is waiting for this task, as in `call_async`."""
         ...
@@ -58,6 +62,9 @@ of an application's actor, and each call to an async observer.
 around_threads: list[Callable[[], AbstractContextManager[object]]] = []
 """Factories for context managers that wrap each `def` handler or step in its thread."""
 
+around_steps: list[Callable[[], AbstractContextManager[object]]] = []
+"""Factories for context managers that wrap each try of a durable step."""
+
 thread_bridges: list[ThreadBridge] = []
 """The bridges of the frameworks that bind transactions to threads."""
 
@@ -77,10 +84,10 @@ async def call_with_hooks(work: Callable[[], Awaitable[T]]) -> T:
 
 
 @contextmanager
-def thread_hooks() -> Generator[None]:
-    """Enter the context managers from `around_threads`."""
+def enter_hooks(hooks: list[Callable[[], AbstractContextManager[object]]]) -> Generator[None]:
+    """Enter the context managers from `around_threads` or `around_steps`."""
     with ExitStack() as stack:
-        for hook in around_threads:
+        for hook in hooks:
             stack.enter_context(hook())
         yield
 
@@ -91,9 +98,9 @@ def is_in_atomic_block() -> bool:
 
 
 async def is_caller_in_atomic_block() -> bool:
-    """Return `True` if the thread that is waiting for this task is in an atomic block."""
+    """Return `True` if this thread, or one that waits for this task, is in an atomic block."""
     bridge = find_sync_caller()
-    return bridge is not None and await bridge.call_sync(bridge.is_in_atomic_block)
+    return is_in_atomic_block() or (bridge is not None and await bridge.call_sync(bridge.is_in_atomic_block))
 
 
 def find_sync_caller() -> ThreadBridge | None:

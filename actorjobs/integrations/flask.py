@@ -35,7 +35,7 @@ from actorjobs._runtime import Runtime
 from actorjobs._runtime.inline import LocalBackend
 from actorjobs._runtime.runtime import get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
-from actorjobs._support.framework_hooks import around_calls, around_threads
+from actorjobs._support.framework_hooks import around_calls, around_steps, around_threads
 from actorjobs.errors import BrokerUnavailable, InvalidOption, StoreUnavailable, describe
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
@@ -57,7 +57,7 @@ class ActorJobs:
     imported by a worker. Runs that a view dispatches join the trace in the request's
     `traceparent` header.
 
-    Each attempt of the runtime's jobs gets its own application context. The worker must
+    Each handler and each durable step gets its own application context. The worker must
     therefore load a module that creates the application.
 
     Attributes:
@@ -182,18 +182,31 @@ def _find_importing_modules() -> list[str]:
     return [name for name in names if name != "__main__"]
 
 
+def _find_owner(job: str) -> ActorJobs | None:
+    """Return the extension of the runtime that performs a job, or else the latest that has it."""
+    owners = [extension for extension in _extensions.values() if extension.runtime.has_job(job)]
+    owners = [extension for extension in owners if extension.runtime is find_dispatcher(job)] or owners
+    return owners[-1] if owners else None
+
+
 def _handler_context(*, in_thread: bool) -> AbstractContextManager[object]:
     """Return a new application context if the running handler's job belongs to an extension."""
     ctx = running_context()
     # An inline handler keeps its caller's context, and with it the caller's database session.
     if ctx is None or (isinstance(ContextInternals(ctx).backend, LocalBackend) and has_app_context()):
         return nullcontext()
-    owners = [extension for extension in _extensions.values() if extension.runtime.has_job(ctx.job)]
-    owners = [extension for extension in owners if extension.runtime is find_dispatcher(ctx.job)] or owners
+    owner = _find_owner(ctx.job)
     # The teardown functions of a `def` handler must run in its thread, which owns its connections.
-    if not owners or not (in_thread or get_definitions(owners[-1].runtime)[ctx.job].is_async):
+    if owner is None or not (in_thread or get_definitions(owner.runtime)[ctx.job].is_async):
         return nullcontext()
-    return owners[-1]._new_context()
+    return owner._new_context()
+
+
+def _step_context() -> AbstractContextManager[object]:
+    """Return a new application context, so that no step commits or discards another's changes."""
+    ctx = running_context()
+    owner = None if ctx is None else _find_owner(ctx.job)
+    return nullcontext() if owner is None else owner._new_context()
 
 
 @asynccontextmanager
@@ -205,3 +218,4 @@ async def _async_handler_context() -> AsyncGenerator[None]:
 application_dispatchers.append(_get_current_runtime)
 around_calls.append(_async_handler_context)
 around_threads.append(partial(_handler_context, in_thread=True))
+around_steps.append(_step_context)

@@ -181,12 +181,12 @@ async def test_each_handler_has_a_context_that_is_torn_down_in_its_thread(sqlite
     runtime = aj.Runtime(store=sqlite_url, jobs=handlers)
     app = Flask("shop")
     teardowns: list[bool] = []
-    app.teardown_appcontext(lambda _: teardowns.append(g.thread == threading.get_ident()))
+    app.teardown_appcontext(lambda _: teardowns.append(g.get("thread") in (None, threading.get_ident())))
     ActorJobs(runtime, app)
     other = ActorJobs(aj.Runtime(jobs=handlers), Flask("other"))
     async with runtime:
         assert [await (await job.dispatch()).result() for job in handlers * 2] == ["shop"] * 6
-    assert teardowns == [True] * 8
+    assert teardowns == [True] * 10
     assert not other.runtime.is_open
 
 
@@ -218,3 +218,23 @@ async def test_child_process_calls_the_factory(sqlite_url: str, monkeypatch: pyt
 def test_in_memory_store_points_to_the_test_helpers(make_app: MakeApp) -> None:
     with make_app("sqlite://").app_context(), pytest.raises(aj.InvalidOption, match="RecordingDispatcher"):
         mail.dispatch_sync()
+
+
+@aj.job("flask:sync_steps", retry=aj.Retry(1))
+def sync_steps(ctx: aj.DurableContext) -> list[str]:
+    return [use_context(), ctx.step_sync("first", use_context), ctx.step_sync("second", use_context)]
+
+
+@aj.job("flask:async_steps", retry=aj.Retry(1))
+async def async_steps(ctx: aj.DurableContext) -> list[str]:
+    async def work() -> str:
+        return use_context()
+
+    return [use_context(), await ctx.step("first", work), await ctx.step("second", work)]
+
+
+async def test_steps_do_not_share_a_context(sqlite_url: str) -> None:
+    extension = ActorJobs(aj.Runtime(store=sqlite_url, jobs=[sync_steps, async_steps]), Flask("shop"))
+    async with extension.runtime:
+        for job in (sync_steps, async_steps):
+            assert await (await job.dispatch()).result() == ["shop"] * 3

@@ -307,6 +307,12 @@ def _reset_after_fork() -> None:
 platform.register_at_fork(after_in_child=_reset_after_fork)
 
 
+def find_override() -> Dispatcher | None:
+    """Return the dispatcher that a block, a test, or the running handler has selected."""
+    override = _override.get()
+    return _global_overrides[-1] if override is None and _global_overrides else override
+
+
 def find_dispatcher(job: str) -> Dispatcher:
     """Return the dispatcher to use for a job.
 
@@ -320,11 +326,9 @@ def find_dispatcher(job: str) -> Dispatcher:
         AmbiguousRuntime: Several dispatchers are open, and the job is not registered
             with exactly one of them.
     """
-    override = _override.get()
+    override = find_override()
     if override is not None:
         return override
-    if _global_overrides:
-        return _global_overrides[-1]
     for get_dispatcher in application_dispatchers:
         if (current := get_dispatcher()) is not None:
             return current

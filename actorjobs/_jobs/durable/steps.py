@@ -31,7 +31,7 @@ from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
-from actorjobs._support.framework_hooks import find_test_thread, thread_hooks
+from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -260,7 +260,7 @@ class StepTry:
         """Run the block as the step's function, and keep its error in `outcome`."""
         token = effect_scope.set(self)
         try:
-            with self.journal.backend.span(self.step.name):
+            with self.journal.backend.span(self.step.name), enter_hooks(around_steps):
                 yield
         except GeneratorExit:
             raise
@@ -432,7 +432,7 @@ async def _invoke(current: StepTry) -> Any:
     def capture() -> BranchOutcome:
         # An error raised in the thread would form a reference cycle with its future.
         try:
-            with thread_hooks():
+            with enter_hooks(around_threads):
                 return BranchOutcome(current.call_in_thread())
         except BaseException as error:
             return BranchOutcome(error=error)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import threading
 import weakref
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
+from django.db.backends.signals import connection_created
 
 from actorjobs._jobs import running_context
 from actorjobs._support.framework_hooks import find_test_thread
@@ -19,20 +22,50 @@ from actorjobs.integrations.django._schema import database
 
 T = TypeVar("T")
 
+logger = logging.getLogger("actorjobs.runtime")
+
 ROLLED_BACK = "its transaction was rolled back"
 rolled_back_runs: set[str] = set()
 """The runs that a test has rolled back, which its harness may already have claimed."""
 
+_caller_blocks: ContextVar[Sequence[object]] = ContextVar("actorjobs_caller_blocks", default=())
+"""The `atomic()` blocks that the caller of an inline handler has open."""
+
+
+class _SyncConnections(threading.local):
+    """A thread's connections, which Django hides while the thread runs an event loop."""
+
+    def __init__(self) -> None:
+        self.opened = weakref.WeakSet[Any]()
+
+    def add(self, connection: Any, **_: object) -> None:
+        if asyncio._get_running_loop() is None:
+            self.opened.add(connection)
+
+    def list_atomic_blocks(self) -> list[object]:
+        return [block for connection in self.opened for block in connection.atomic_blocks]
+
+
+_sync_connections = _SyncConnections()
+connection_created.connect(_sync_connections.add)
+
 
 def scope_connections() -> AbstractAsyncContextManager[object]:
     """Give a handler its own connections, unless it shares the transaction of a test."""
-    return ScopedConnections() if find_test_thread() is None else _after_test_code()
+    if find_test_thread() is not None:
+        return _after_test_code()
+    if _sync_connections.list_atomic_blocks():
+        logger.warning(
+            "This handler cannot see the test's rows, because asyncio.run() or pytest-asyncio started the event loop "
+            "inside the test's transaction. Use an async test of a TestCase, async_to_sync(), or transactional_db."
+        )
+    return ScopedConnections()
 
 
 @asynccontextmanager
 async def _after_test_code() -> AsyncGenerator[None]:
     """Wait for the code that occupies the test's thread, which may yet roll back the run."""
-    await bridge.call_sync(lambda: None)
+    _caller_blocks.set(await bridge.call_sync(_sync_connections.list_atomic_blocks))
     if (ctx := running_context()) is not None and ctx.run_id in rolled_back_runs:
         raise Cancel(ROLLED_BACK)
     yield
@@ -78,6 +111,12 @@ def fresh_connections() -> Generator[None]:
 class DjangoBridge:
     """The `ThreadBridge` for Django, whose connections belong to threads."""
 
+    def __init__(self) -> None:
+        self._configured_names = _list_database_names()
+
+    def uses_test_database(self) -> bool:
+        return _list_database_names() != self._configured_names
+
     def is_in_transaction(self) -> bool:
         opened = connections.all(initialized_only=True)
         return any(
@@ -85,14 +124,16 @@ class DjangoBridge:
         )
 
     def is_in_atomic_block(self) -> bool:
-        return any(map(_has_atomic_block, connections.all(initialized_only=True)))
+        return _has_own_block(
+            block for block in _sync_connections.list_atomic_blocks() if block not in _caller_blocks.get()
+        )
 
     def on_rollback(self, call: Callable[[], object]) -> None:
         def on_commit() -> None:
             finalizer.detach()
 
         # Django has no rollback hook, but a rollback drops the commit hooks.
-        if _has_atomic_block(connections[database()]):
+        if _has_own_block(connections[database()].atomic_blocks):
             finalizer = weakref.finalize(on_commit, call)
             connections[database()].on_commit(on_commit)
 
@@ -112,9 +153,13 @@ class DjangoBridge:
         return await sync_to_async(work)()
 
 
-def _has_atomic_block(connection: Any) -> bool:
-    """Return `True` if the connection is inside `atomic()`, other than a `TestCase`'s own."""
-    return any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+def _has_own_block(blocks: Iterable[object]) -> bool:
+    """Return `True` if an `atomic()` block belongs to the application and not to a `TestCase`."""
+    return any(not getattr(block, "_from_testcase", False) for block in blocks)
+
+
+def _list_database_names() -> list[object]:
+    return [config["NAME"] for config in connections.settings.values()]
 
 
 bridge = DjangoBridge()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
+from unittest import skipUnless
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import transaction
+from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 
 import actorjobs as aj
@@ -15,9 +17,9 @@ from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from actorjobs.testing.harness import JobHarness
 from tests.integrations.django.errands.api import task
 from tests.integrations.django.errands.tasks import Declined, add, fail, number
-from tests.integrations.django.shop.jobs import count, double, order, sum_totals
+from tests.integrations.django.shop.jobs import count, double, isolated, order, sum_totals
 from tests.integrations.django.shop.models import Order
-from tests.integrations.django.view_cases import get_result, list_runs, rolled_back
+from tests.integrations.django.view_cases import fill_batch, get_result, list_runs, rolled_back
 
 
 @aj.job("shop:nested")
@@ -46,6 +48,10 @@ async def count_orders_async() -> int:
     return await Order.objects.acount()
 
 
+@task
+def sign_in(name: str, password: str) -> None: ...
+
+
 JOBS: tuple[Any, ...] = (count, sum_totals, nested, def_step, def_parent)
 
 
@@ -69,6 +75,28 @@ class Helpers(TestCase):
         with InlineDispatcher():
             assert {await (await job.dispatch()).result() for job in JOBS} == {1}
             assert (await count_orders.aenqueue()).return_value == 1
+
+    def test_atomic_block_of_the_caller_is_not_the_handlers(self) -> None:
+        with InlineDispatcher(), transaction.atomic():
+            assert {get_result(job.dispatch_sync()) for job in (def_step, def_parent)} == {1}
+
+    async def test_dispatches_of_the_runtime_are_captured_or_refused(self) -> None:
+        with InlineDispatcher():
+            runs = [await runtime.dispatch(count), *await runtime.dispatch_many([count.envelope()])]
+            assert [await run.result() for run in runs] == [1, 1]
+            with pytest.raises(aj.InvalidOption, match="does not support batches"):
+                await fill_batch()
+
+    def test_loop_that_cannot_share_the_transaction_is_reported(self) -> None:
+        with InlineDispatcher(), self.assertLogs("actorjobs", "WARNING"):
+            asyncio.run(double.dispatch(1))
+
+    def test_secret_argument_is_stored_under_its_name(self) -> None:
+        assert sign_in.enqueue("ada", "hunter2").kwargs == {"name": "ada", "password": "hunter2"}
+
+    async def test_isolated_handler_sees_the_rows(self) -> None:
+        async with JobHarness(isolated, store="sqlite://"):
+            assert await (await isolated.dispatch()).result() == 1
 
     def test_inline_tasks(self) -> None:
         with InlineDispatcher():
@@ -131,3 +159,9 @@ class WithoutATransaction(TransactionTestCase):
         async with JobHarness(runtime, store="sqlite://"):
             with pytest.raises(aj.InvalidOption, match="async test of a TestCase"):
                 await sync_to_async(place_orders)()
+
+    @skipUnless("memory" in connection.settings_dict["NAME"], "The other test databases keep their names.")
+    async def test_isolated_handler_uses_the_test_database(self) -> None:
+        await order(1)
+        async with JobHarness(isolated, store="sqlite://"):
+            assert await (await isolated.options(retry=aj.Retry(1)).dispatch()).result() == 1

@@ -118,7 +118,10 @@ def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path) -> None:
 def test_management_command(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     manage(url, "migrate")
-    manage(url, "shell", "-c", f"from {HERE}.shop.jobs import double; double.dispatch_sync(4)")
+    manage(url, "actorjobs", "dispatch", "shop:double", '{"n": 4}')
+    audit = manage(url, "actorjobs", "audit", "list", ACTORJOBS_STORE_URL="sqlite:///other.db")
+    assert "shop:double" in audit
+    assert audit.count("Ignoring ACTORJOBS_STORE_URL") == 1
     manage(url, "actorjobs", "worker", f"--settings={HERE}.settings", "--burst")
     script = """
 import io

@@ -97,6 +97,10 @@ class Transactions(TransactionTestCase):
         with worker(), runtime.client_sync():
             self.assert_every_dispatch_rolls_back()
 
+    def test_own_event_loop_is_refused(self) -> None:
+        with transaction.atomic(), pytest.raises(aj.InvalidOption, match="cannot join"):
+            asyncio.run(count.dispatch())
+
     def test_cancellation_and_messages_roll_back(self) -> None:
         run = approve.dispatch_sync()
         with rolled_back():

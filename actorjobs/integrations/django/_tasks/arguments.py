@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
-from functools import partial
+from functools import cache, partial
 from inspect import Parameter, signature
 from typing import Any
 
+from actorjobs._codec.redaction import is_secret_name
 from actorjobs._jobs.options.limits import Limit, field_names
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._support.validation import set_fields
@@ -24,9 +25,7 @@ def check_names(function: Function, option: str, names: Iterable[str]) -> None:
             default that is not a JSON scalar.
     """
     parameters = signature(function).parameters
-    if any(
-        parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL) for parameter in parameters.values()
-    ):
+    if _has_unnamed_arguments(function):
         raise InvalidOption(f"{option} requires named arguments. Remove *args and / from the task's signature.")
     valid_names = [name for name, parameter in parameters.items() if parameter.kind is not Parameter.VAR_KEYWORD]
     for name in names:
@@ -35,6 +34,17 @@ def check_names(function: Function, option: str, names: Iterable[str]) -> None:
             raise InvalidOption(f"{option} refers to unknown parameter {name!r}. The task's parameters are: {choices}.")
         if parameters[name].default is not Parameter.empty and not _is_plain(parameters[name].default):
             raise InvalidOption(f"{option} requires the default of {name!r} to be None, a string or a number.")
+
+
+def _has_unnamed_arguments(function: Function) -> bool:
+    unnamed = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL)
+    return any(parameter.kind in unnamed for parameter in signature(function).parameters.values())
+
+
+@cache
+def has_secret_parameter(function: Function) -> bool:
+    """Return `True` if storing the arguments by name would get one of them redacted."""
+    return any(map(is_secret_name, signature(function).parameters)) and not _has_unnamed_arguments(function)
 
 
 def bind_arguments(
