@@ -1,4 +1,4 @@
-"""Scope Django's database connections to a run, as Django does for a request."""
+"""Scope Django's database connections to a run, and reach them from async code."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
+from django.core import mail
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.signals import connection_created
 
@@ -115,7 +116,8 @@ class DjangoBridge:
         self._configured_names = _list_database_names()
 
     def uses_test_database(self) -> bool:
-        return _list_database_names() != self._configured_names
+        # Django's test environment sets `outbox`.
+        return hasattr(mail, "outbox") and _list_database_names() != self._configured_names
 
     def is_in_transaction(self) -> bool:
         opened = connections.all(initialized_only=True)
@@ -150,7 +152,16 @@ class DjangoBridge:
         return copy_context().run(async_to_sync(work))
 
     async def call_sync(self, work: Callable[[], T]) -> T:
+        self.check_loop_is_outside_atomic()
         return await sync_to_async(work)()
+
+    def check_loop_is_outside_atomic(self) -> None:
+        """Raise `InvalidOption` if this event loop blocks the thread of an `atomic()` block."""
+        if self.is_in_atomic_block():
+            raise InvalidOption(
+                "An event loop that asyncio.run() starts inside atomic() cannot join the transaction. "
+                "Use dispatch_sync(), runtime.run_sync(), or async_to_sync() instead."
+            )
 
 
 def _has_own_block(blocks: Iterable[object]) -> bool:

@@ -20,6 +20,7 @@ from django.test import TestCase, TransactionTestCase
 import actorjobs as aj
 from actorjobs._runtime.framework_client import _deferred
 from actorjobs.integrations.django.runtime import runtime
+from tests.integrations.django.errands.tasks import add
 from tests.integrations.django.shop.jobs import (
     approve,
     chain_in_atomic,
@@ -98,8 +99,15 @@ class Transactions(TransactionTestCase):
             self.assert_every_dispatch_rolls_back()
 
     def test_own_event_loop_is_refused(self) -> None:
-        with transaction.atomic(), pytest.raises(aj.InvalidOption, match="cannot join"):
-            asyncio.run(count.dispatch())
+        async def on_open_client() -> None:
+            async with runtime.client():
+                await count.dispatch()
+
+        ways = [count.dispatch, partial(add.aenqueue, 1, 2), partial(runtime.runs.replay, count.dispatch_sync().id)]
+        # On SQLite, the client could not open while the transaction has the write lock.
+        for way in ways if connection.vendor == "sqlite" else [*ways, on_open_client]:
+            with transaction.atomic(), pytest.raises(aj.InvalidOption, match="cannot join"):
+                asyncio.run(way())
 
     def test_cancellation_and_messages_roll_back(self) -> None:
         run = approve.dispatch_sync()
@@ -224,7 +232,8 @@ class Managing(TestCase):
 
     def test_undiscovered_job_is_reported(self) -> None:
         with self.assertLogs("actorjobs", "WARNING") as logs:
-            undiscovered.dispatch_sync()
+            aj.chain(undiscovered.step()).dispatch_sync()
+            assert logs.output
             undiscovered.dispatch_sync()
         [line] = logs.output
         assert f"Import {__name__} in" in line
