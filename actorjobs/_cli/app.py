@@ -165,7 +165,7 @@ def worker(
     """Start a worker that performs runs until it receives SIGTERM or SIGINT."""
     if log_attempts is None and (reload or sys.stderr.isatty()) and log_level.lower() == "info":
         log_attempts = True
-    _configure_logs(log_level, log_format, log_attempts)
+    _configure_logs(log_level, log_format)
     if time_limit is not None and not burst:
         raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
     supervisor_options = {
@@ -208,6 +208,8 @@ def worker(
         raise typer.Exit(_run_reloading(build_command(0)))
     platform.receive_sigterm(take_parent_pipe)  # The reloader must be able to stop an import that hangs.
     runtime = load_app(app_name)
+    if log_attempts is not None:  # The application's `dictConfig` would reset an earlier level.
+        attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 
     def run_process(index: int) -> int:
         """Run one worker process and return its exit status."""
@@ -247,15 +249,13 @@ def _run_reloading(command: list[str]) -> int:
     return run_reloading(command)
 
 
-def _configure_logs(level: str, log_format: str, log_attempts: bool | None) -> None:
+def _configure_logs(level: str, log_format: str) -> None:
     level_number = logging.getLevelNamesMapping().get(level.upper())
     if level_number is None:
         raise typer.BadParameter(f"Expected debug, info, warning or error, got {level!r}.", param_hint="--log-level")
     if log_format not in FORMATS:
         raise typer.BadParameter(f"Expected {' or '.join(FORMATS)}, got {log_format!r}.", param_hint="--log-format")
     configure_logs(level_number, log_format)
-    if log_attempts is not None:
-        attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 
 
 add_store_options(app)  # This must follow the last command.

@@ -138,19 +138,23 @@ def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None)
     logging.getLogger("actorjobs").setLevel(level)
 
 
-def find_console_handlers(name: str) -> Iterator[logging.Handler]:
-    """Yield the handlers that write a logger's records to standard output or error."""
+def find_handlers(name: str) -> Iterator[logging.Handler]:
+    """Yield the handlers that receive a logger's records, nearest first."""
     logger: logging.Logger | None = logging.getLogger(name)
     while logger is not None:
-        yield from (
-            handler for handler in logger.handlers if getattr(handler, "stream", False) in (sys.stdout, sys.stderr)
-        )
+        yield from logger.handlers
         logger = logger.parent if logger.propagate else None
+
+
+def is_console(handler: logging.Handler) -> bool:
+    """Return `True` if a stream handler or Rich's handler writes to standard output or error."""
+    stream = getattr(handler, "stream", None) or getattr(getattr(handler, "console", None), "file", False)
+    return stream in (sys.stdout, sys.stderr)
 
 
 def _is_printed_by_another(handler: logging.Handler, record: logging.LogRecord) -> bool:
     """Return `True` if one of the application's own handlers prints the record."""
-    others = (other for other in find_console_handlers(record.name) if other is not handler)
+    others = (other for other in find_handlers(record.name) if other is not handler and is_console(other))
     return any(record.levelno >= other.level and other.filter(record) for other in others)
 
 

@@ -144,13 +144,20 @@ TO_CONSOLE = {"handlers": ["console"], "level": "INFO"}
         {},
         CONSOLE | {"disable_existing_loggers": False, "root": TO_CONSOLE},
         CONSOLE | {"loggers": dict.fromkeys(["django", "django_tasks"], TO_CONSOLE)},
+        CONSOLE | {"disable_existing_loggers": False, "loggers": {"actorjobs": TO_CONSOLE}},
+        CONSOLE
+        | {
+            "disable_existing_loggers": False,
+            "root": TO_CONSOLE,
+            "handlers": {"console": {"class": "rich.logging.RichHandler"}},
+        },
     ],
-    ids=["default", "root", "loggers"],
+    ids=["default", "root", "loggers", "actorjobs", "rich"],
 )
 def test_worker_logs_nothing_twice(tmp_path: Path, config: dict[str, object]) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     manage(url, "migrate")
     manage(url, "shell", "-c", f"from {HERE}.errands.tasks import *; give_up.enqueue(); add.enqueue(1, 2)")
-    output = manage(url, "actorjobs", "worker", "--burst", "--log-attempts", LOGGING=json.dumps(config))
+    output = manage(url, "actorjobs", "worker", "--burst", "--log-attempts", COLUMNS="500", LOGGING=json.dumps(config))
     for text in ("Traceback", "state=FAILED", "attempt 1 failed", "attempt 1 succeeded"):
         assert output.count(text) == 1, output
