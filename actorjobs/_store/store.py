@@ -145,6 +145,11 @@ class Store:
         return self._database.redacted_url
 
     @property
+    def identity(self) -> str | None:
+        """The ID of the database, or `None` until the store has been opened."""
+        return self._context.identity
+
+    @property
     def is_idle(self) -> bool:
         """Whether the store has no transaction in flight."""
         return self._database.in_flight == 0

@@ -109,6 +109,11 @@ def fresh_connections() -> Generator[None]:
         close_old_connections()
 
 
+def is_in_request_or_run() -> bool:
+    """Return `True` in an ASGI request or a run, which shares its event loop with others."""
+    return SyncToAsync.thread_sensitive_context.get(None) is not None
+
+
 class DjangoBridge:
     """The `ThreadBridge` for Django, whose connections belong to threads."""
 
@@ -121,9 +126,7 @@ class DjangoBridge:
 
     def is_in_transaction(self) -> bool:
         opened = connections.all(initialized_only=True)
-        return any(
-            connection.in_atomic_block or (connection.connection and not connection.autocommit) for connection in opened
-        )
+        return any(connection.in_atomic_block or _has_manual_transaction(connection) for connection in opened)
 
     def is_in_atomic_block(self) -> bool:
         return _has_own_block(
@@ -157,11 +160,15 @@ class DjangoBridge:
 
     def check_loop_is_outside_atomic(self) -> None:
         """Raise `InvalidOption` if this event loop blocks the thread of an `atomic()` block."""
-        if self.is_in_atomic_block():
+        if self.is_in_atomic_block() or any(map(_has_manual_transaction, _sync_connections.opened)):
             raise InvalidOption(
                 "An event loop that asyncio.run() starts inside atomic() cannot join the transaction. "
                 "Use dispatch_sync(), runtime.run_sync(), or async_to_sync() instead."
             )
+
+
+def _has_manual_transaction(connection: Any) -> bool:
+    return connection.connection is not None and not (connection.autocommit or connection.in_atomic_block)
 
 
 def _has_own_block(blocks: Iterable[object]) -> bool:

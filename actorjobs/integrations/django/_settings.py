@@ -40,7 +40,7 @@ OBJECTS = frozenset(
 URLS = frozenset({"store", "broker"})
 """The options that hold a URL, or the dotted path of a function that returns one."""
 
-INSTANCES = frozenset({"middleware", "dispatch_middleware", "observers", "policy"})
+INSTANCES = frozenset({"middleware", "dispatch_middleware", "observers", "policy", "clock", "random"})
 """The options for which a path may name a class to instantiate, as in `MIDDLEWARE`."""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tempfile import TemporaryDirectory
 from unittest import mock
 
 import pytest
@@ -10,8 +11,9 @@ from django.db import OperationalError, connection, transaction
 from django.test import TransactionTestCase, override_settings
 
 import actorjobs as aj
+from actorjobs.integrations.django._database import database_url
 from actorjobs.integrations.django._settings import load_options
-from actorjobs.integrations.django.runtime import runtime
+from actorjobs.integrations.django.runtime import DjangoRuntime, runtime
 from tests.integrations.django.shop.hooks import observed
 from tests.integrations.django.shop.jobs import double
 from tests.integrations.django.view_cases import get_result, list_runs, rolled_back, worker
@@ -75,3 +77,9 @@ class Options(TransactionTestCase):
     def test_unloadable_task_backend_is_skipped(self) -> None:
         with override_settings(TASKS={"other": {"BACKEND": "does.not.Exist"}, **settings.TASKS}):
             assert "queue_1" in load_options()["queues"]
+
+    async def test_store_must_be_the_django_database(self) -> None:
+        async with DjangoRuntime(database="default", store=lambda: database_url("default")).client():
+            pass
+        with TemporaryDirectory() as directory, pytest.raises(aj.InvalidOption, match="where runs are dispatched"):
+            await DjangoRuntime(database="default", store=f"sqlite:///{directory}/other.db").open()

@@ -109,6 +109,12 @@ class Transactions(TransactionTestCase):
             with transaction.atomic(), pytest.raises(aj.InvalidOption, match="cannot join"):
                 asyncio.run(way())
 
+    def test_own_event_loop_is_refused_without_autocommit(self) -> None:
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        with pytest.raises(aj.InvalidOption, match="cannot join"):
+            asyncio.run(count.dispatch())
+
     def test_cancellation_and_messages_roll_back(self) -> None:
         run = approve.dispatch_sync()
         with rolled_back():
@@ -142,6 +148,17 @@ class Following(TransactionTestCase):
             for finished in (batch_id, empty.id):
                 assert [info async for info in runtime.batches.events(finished)][-1].ended_at is not None
         assert (await run.progress())["message"] == "halfway"
+
+    async def test_concurrent_async_clients(self) -> None:
+        barrier = asyncio.Barrier(3)
+
+        async def view(n: int) -> Any:
+            async with runtime.client():
+                await barrier.wait()
+                return (await (await double.dispatch(n)).run()).payload
+
+        assert await asyncio.gather(*map(view, range(3))) == [{"n": n} for n in range(3)]
+        assert not runtime.is_open
 
     def test_concurrent_requests(self) -> None:
         barrier = Barrier(4)
