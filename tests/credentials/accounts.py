@@ -72,7 +72,7 @@ class Account:
             sessions = f"pg_stat_activity WHERE usename = '{self.name}'"
             await self.execute(f"SELECT pg_terminate_backend(pid, 60000) FROM {sessions}")
             return
-        self.password = new_token()[:256]  # MySQL's limit for a stored password.
+        self.password = new_token()[:200]  # Without TLS, MySQL's login encrypts it as a single RSA block.
         await self.execute(f"ALTER USER {self.name} IDENTIFIED BY '{self.password}'")
         for session in await self.execute(f"SELECT id FROM information_schema.processlist WHERE user = '{self.name}'"):
             with suppress(DBAPIError):  # The session has already ended.

@@ -142,17 +142,18 @@ def test_document_service(postgres_url: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("on", ["embedded", pytest.param("servers", marks=pytest.mark.server("postgres", "rabbitmq"))])
 def test_demo(on: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """The demo fails if its stored runs differ from what its servers received."""
-    variables = request.getfixturevalue("servers") if on == "servers" else {}
+    variables = dict(request.getfixturevalue("servers")) if on == "servers" else {}
     result = run_python(["-m", "actorjobs", "demo"], tmp_path, PYTHONPATH=str(EXAMPLES.parent), **variables)
     assert result.returncode == 0, result.stdout + result.stderr
     lines = result.stdout.splitlines()
+    assert lines[-2].startswith("Unset" if variables.pop("ACTORJOBS_NAMESPACE", None) else "Explore")
     env_file = lines[-1].partition(" dashboard --env-file ")[2]
     counts = run_python(["-m", "actorjobs", "runs", "count", "--json", "--env-file", env_file], tmp_path, **variables)
     for namespace in re.findall(r"demo-\d{8}-\d{6}-\w{4}", (tmp_path / env_file).read_text()) if variables else ():
         asyncio.run(forget(variables["ACTORJOBS_BROKER_URL"], namespace, ("mail", "webhooks")))
     assert json.loads(counts.stdout)["succeeded"] > 2000
     assert len(lines) <= 40
-    assert "intentional" in lines[0]
+    assert "intentional" in result.stdout.partition(".")[0]
     assert "runs finished" in result.stdout
     assert lines[-4].startswith("Verified")
     assert "Traceback" not in result.stdout + result.stderr

@@ -95,6 +95,7 @@ class Project:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.directory = directory
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(_HIDDEN_VARIABLES)}
+        self.environment.pop("COLUMNS", None)  # Tables would wrap.
         self._stack = stack
 
     def write(self, name: str, text: str = "") -> None:

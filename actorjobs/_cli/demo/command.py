@@ -146,7 +146,7 @@ def print_result(servers: Servers, result: Result) -> None:
         f"The {result.counts[aj.RunState.DEAD_LETTERED]} dead letters are the webhooks of the unsubscribed users."
     )
     print_paragraph(
-        f"Verified in {result.seconds:.1f} s: each of {result.created:,} users got exactly one email, and "
+        f"Verified in {result.seconds:.1f} s: {result.created:,} users got one email each, and "
         f"{plural(len(servers.web.accepted), 'webhook')} arrived.",
         style="bold green",
     )
@@ -156,7 +156,11 @@ def print_command(namespace: str, store: str | None) -> None:
     """Print a command that opens the runs. A file holds its settings, so it suits any shell."""
     store_line = "" if store is None else f"ACTORJOBS_STORE_URL=sqlite:///{DATABASE}\n"
     Path(ENV_FILE).write_text(f"ACTORJOBS_NAMESPACE={namespace}\n{store_line}", encoding="utf-8")
-    print_line("Explore the runs:")
+    print_line(
+        "Unset ACTORJOBS_NAMESPACE, and explore the runs:"
+        if "ACTORJOBS_NAMESPACE" in os.environ
+        else "Explore the runs:"
+    )
     print_line(f"  {executable_name()} dashboard --env-file {ENV_FILE}")
 
 
