@@ -30,6 +30,7 @@ T = TypeVar("T")
 logger = logging.getLogger("actorjobs.background")
 
 RESTART_SECONDS = 1.0
+CANCEL_RETRY_SECONDS = 0.01
 ERROR_RESET_SECONDS = 60.0
 """Seconds that a task must run without failing to count as recovered.
 
@@ -248,9 +249,18 @@ class Background:
     def cancel(self) -> None:
         """Cancel the task without waiting for it."""
         self._disable_restart()
-        # A second cancellation would interrupt the task's cleanup.
-        if self._task is not None and not self._task.cancelling():
-            self._task.cancel()
+        self._cancel_task()
+
+    def _cancel_task(self) -> None:
+        task = self._task
+        if task is None or task.done() or self._should_run:
+            return
+        # A second cancellation would interrupt the task's cleanup. However, the first may
+        # come from the task's own `asyncio.timeout`, after which the task continues.
+        if task.cancelling():
+            task.get_loop().call_later(CANCEL_RETRY_SECONDS, self._cancel_task)
+        else:
+            task.cancel()
 
     def _disable_restart(self) -> None:
         self._should_run = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -229,3 +230,26 @@ async def test_cancellation_wins_over_simultaneous_event() -> None:
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
+
+
+async def test_stop_is_not_lost_while_a_timeout_is_canceling_the_task() -> None:
+    expiring = asyncio.Event()
+    finish_cleanup = asyncio.Event()
+
+    async def work() -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    expiring.set()
+                    await finish_cleanup.wait()
+        await asyncio.Event().wait()
+
+    background = Background(name="poller", work=work)
+    background.start()
+    await expiring.wait()
+    background.cancel()
+    finish_cleanup.set()
+    await background.wait_stopped()
+    assert not background.is_running
