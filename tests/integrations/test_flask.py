@@ -181,12 +181,12 @@ async def test_each_handler_has_a_context_that_is_torn_down_in_its_thread(sqlite
     runtime = aj.Runtime(store=sqlite_url, jobs=handlers)
     app = Flask("shop")
     teardowns: list[bool] = []
-    app.teardown_appcontext(lambda _: teardowns.append(g.get("thread") in (None, threading.get_ident())))
+    app.teardown_appcontext(lambda _: teardowns.append(g.get("thread") == threading.get_ident()))
     ActorJobs(runtime, app)
     other = ActorJobs(aj.Runtime(jobs=handlers), Flask("other"))
     async with runtime:
         assert [await (await job.dispatch()).result() for job in handlers * 2] == ["shop"] * 6
-    assert teardowns == [True] * 10
+    assert teardowns == [True] * 8
     assert not other.runtime.is_open
 
 

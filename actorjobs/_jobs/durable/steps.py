@@ -260,7 +260,7 @@ class StepTry:
         """Run the block as the step's function, and keep its error in `outcome`."""
         token = effect_scope.set(self)
         try:
-            with self.journal.backend.span(self.step.name), enter_hooks(around_steps):
+            with self.journal.backend.span(self.step.name):
                 yield
         except GeneratorExit:
             raise
@@ -275,10 +275,11 @@ class StepTry:
 
     def call_in_thread(self) -> Any:
         step = self.step
-        try:
-            return step.function(*step.args, **step.kwargs)
-        finally:
-            self.has_open_transaction = has_open_transaction([], in_thread=True)
+        with enter_hooks(around_steps):
+            try:
+                return step.function(*step.args, **step.kwargs)
+            finally:
+                self.has_open_transaction = has_open_transaction([], in_thread=True)
 
 
 async def run_step(journal: Journal, step: Step, guard: AwaitGuard) -> Any:
@@ -427,7 +428,8 @@ async def _call(current: StepTry, *, can_cancel: bool) -> Any:
 async def _invoke(current: StepTry) -> Any:
     step = current.step
     if is_async(step.function):
-        return await step.function(*step.args, **step.kwargs)
+        with enter_hooks(around_steps):
+            return await step.function(*step.args, **step.kwargs)
 
     def capture() -> BranchOutcome:
         # An error raised in the thread would form a reference cycle with its future.
