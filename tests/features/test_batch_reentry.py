@@ -107,6 +107,21 @@ async def test_retry_adds_only_new_runs(runtime: aj.Runtime, clock: aj.VirtualCl
     assert done == ["row 0", "row 1", "row 2"]
 
 
+async def test_retry_does_not_repeat_a_chain_from_a_thread(url: str, clock: aj.VirtualClock) -> None:
+    @aj.job("filling:in_thread", retry=aj.Retry(2, aj.Fixed(0)))
+    def in_thread(ctx: aj.JobContext) -> None:
+        ctx.batch.dispatch_sync(aj.chain(work.step("first"), work.step("last")))
+        if not ctx.failures:
+            raise ConnectionError
+
+    async with aj.Runtime(store=url, jobs=[work, in_thread], clock=clock) as runtime:
+        async with runtime.batch("B") as batch:
+            await batch.dispatch(in_thread)
+        await clock.advance(minutes=1)
+        assert len([run async for run in batch.runs("succeeded")]) == 3
+    assert done == ["first", "last"]
+
+
 @pytest.mark.slow
 async def test_retry_links_new_runs_to_existing_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def chains(failures: int) -> None:

@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 from typing_extensions import Unpack
 
+from actorjobs._jobs.dispatch.chain import Chain
 from actorjobs._jobs.dispatch.envelopes import map_envelopes, shared_views
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
@@ -23,15 +24,19 @@ from actorjobs._jobs.dispatch.request import (
     build_request,
     check_result_stored,
 )
-from actorjobs._jobs.dispatch.routing import Dispatcher, current_tenant, running_handler, with_step_keys
+from actorjobs._jobs.dispatch.routing import (
+    Dispatcher,
+    current_tenant,
+    find_dispatcher,
+    running_handler,
+    with_step_keys,
+)
 from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
-
-    from actorjobs._jobs.dispatch.chain import Chain
 
 PAGE_SIZE: Final = 500
 
@@ -182,10 +187,9 @@ class Batch:
             PayloadInvalid: The payload does not match the job's type.
             InvalidOption: An option is invalid. Batches do not support `tx`.
         """
-        dispatch_chain = getattr(job, "_dispatch_in", None)
-        if dispatch_chain is not None:
-            handle: RunHandle[Any] = await dispatch_chain(self._adopt, self._dispatcher, self._accept_many)
-            return handle
+        if isinstance(job, Chain):
+            links = [self._adopt(envelope) for envelope in job._envelopes]
+            return cast("Chain[Any]", job)._build_handle(await self._accept_many(links), self._dispatcher)
         request = self._request(job, *args, **kwargs)
         if not self._is_resumed:
             return await request.send(self._dispatcher)
@@ -193,14 +197,23 @@ class Batch:
         return request.build_handle(accepted, self._dispatcher)
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
-        """Add a run from a `def` handler or another thread. See `dispatch`."""
+        """Add a run or a chain from a `def` handler or another thread. See `dispatch`."""
+        if isinstance(job, Chain):
+            matches = self._match_sync([self._adopt(envelope) for envelope in job._envelopes])
+            new = [match for match in matches if isinstance(match, Envelope)]
+            dispatcher = find_dispatcher(job._envelopes[0].job)
+            results = _merge(matches, dispatcher._accept_many_sync(new, None) if new else ())
+            return cast("Chain[Any]", job)._build_handle(results, dispatcher)
         request = self._request(job, *args, **kwargs)
+        [match] = self._match_sync([request.envelope])
+        if isinstance(match, Accepted):
+            return request.build_handle(match, self._dispatcher)
+        return replace(request, envelope=match).send_sync()  # This thread may have a transaction to join.
+
+    def _match_sync(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         if self._is_resumed and (handler := running_handler.get()) is not None:
-            [match] = handler.on_loop(partial(self._match, [request.envelope]))
-            if isinstance(match, Accepted):
-                return request.build_handle(match, self._dispatcher)
-            request = replace(request, envelope=match)
-        return request.send_sync()  # This thread may have a transaction to join.
+            return handler.on_loop(partial(self._match, envelopes))
+        return envelopes
 
     def _request(self, job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
         request = build_request(job, *args, **kwargs)
@@ -239,8 +252,7 @@ class Batch:
             return await self._dispatcher.accept_many(envelopes)
         matches = await self._match(envelopes)
         new = [match for match in matches if isinstance(match, Envelope)]
-        results = iter(await self._dispatcher.accept_many(new) if new else ())
-        return [match if isinstance(match, Accepted) else next(results) for match in matches]
+        return _merge(matches, await self._dispatcher.accept_many(new) if new else ())
 
     async def _match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         if self._match_prior is None:
@@ -315,3 +327,9 @@ class Batch:
 
     def __repr__(self) -> str:
         return f"<batch {self.id}>"
+
+
+def _merge(matches: Sequence[Envelope | Accepted], accepted: Sequence[Accepted]) -> Sequence[Accepted]:
+    """Replace each new envelope with the result of its dispatch."""
+    results = iter(accepted)
+    return [match if isinstance(match, Accepted) else next(results) for match in matches]

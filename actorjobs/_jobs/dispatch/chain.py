@@ -5,21 +5,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from actorjobs._codec import encode
 from actorjobs._codec.lookalikes import field_types, find_misreading
 from actorjobs._jobs.dispatch.request import ChainLink, RunHandle
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
-from actorjobs._model.run import After, Envelope, new_id
+from actorjobs._model.run import Accepted, After, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import InvalidOption
-
-if TYPE_CHECKING:
-    from actorjobs._jobs.dispatch.routing import AcceptMany
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -75,7 +72,7 @@ class Chain(Generic[R_co]):
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
         accepted = await dispatcher.accept_many(self._envelopes, tx=transaction)
-        return self._last._request.build_handle(accepted[-1], dispatcher)
+        return self._build_handle(accepted, dispatcher)
 
     def dispatch_sync(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:
         """Create all runs of the chain atomically, from synchronous code.
@@ -91,13 +88,9 @@ class Chain(Generic[R_co]):
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
         accepted = dispatcher._accept_many_sync(self._envelopes, transaction)
-        return self._last._request.build_handle(accepted[-1], dispatcher)
+        return self._build_handle(accepted, dispatcher)
 
-    async def _dispatch_in(
-        self, adopt: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
-    ) -> RunHandle[R_co]:
-        """Dispatch the chain for `Batch.dispatch`, which supplies the arguments."""
-        accepted = await accept_many([adopt(envelope) for envelope in self._envelopes])
+    def _build_handle(self, accepted: Sequence[Accepted], dispatcher: Dispatcher) -> RunHandle[R_co]:
         return self._last._request.build_handle(accepted[-1], dispatcher)
 
 

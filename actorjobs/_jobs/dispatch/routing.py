@@ -10,7 +10,7 @@ from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
@@ -175,10 +175,6 @@ def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> None:
     _override.set(dispatcher)
     if effect_scope.get() is not None:  # A step is performing another run inline.
         effect_scope.set(None)
-
-
-AcceptMany: TypeAlias = "Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]"
-"""A function that accepts envelopes atomically."""
 
 
 def with_step_key(envelope: Envelope) -> Envelope:
