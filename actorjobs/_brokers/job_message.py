@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -20,6 +21,11 @@ T = TypeVar("T")
 
 OPTIONS_HEADER: Final = "actorjobs-options"
 """The header in which a `Producer` sends, as JSON, the options without a public header."""
+_PREFIX: Final = "actorjobs-"
+_KNOWN_HEADERS: Final = re.compile(
+    _PREFIX + "(job|run-id|attempt|version|idempotency-key|delay|expires-in|run-at|published-at|options"
+    "|rejection-reason|original-.+)"
+)
 _OPTION_FIELDS: Final = frozenset(
     {
         "constructor_args",
@@ -44,16 +50,18 @@ class JobMessage:
     """An AMQP message that requests a run. A received message is untrusted.
 
     Attributes:
-        job: The `type` property.
+        type: The `type` property.
+        routing_key: The routing key, if the message came through a bound exchange.
         message_id: The `message_id` property.
         priority: The `priority` property.
         user: The `user_id` property, which RabbitMQ verifies.
         headers: The headers, with lowercase, hyphenated names.
         body: The payload as JSON text.
-        run_id: The ID that a new run gets. It is the `run-id` header, if there is one.
+        run_id: The ID that a new run gets. It is `actorjobs-run-id`, if that is set.
     """
 
-    job: str | None
+    type: str | None
+    routing_key: str | None = None
     message_id: str | None
     priority: int | None
     user: str | None = None
@@ -80,24 +88,24 @@ class JobMessage:
         if relation := tracestate.read_member(envelope.tracestate).relation:
             options["trace"] = relation
         headers: dict[str, object] = {
-            "job": envelope.job,
-            "run-id": envelope.id,
-            "attempt": 1,
-            "version": envelope.version,
+            "actorjobs-job": envelope.job,
+            "actorjobs-run-id": envelope.id,
+            "actorjobs-attempt": 1,
+            "actorjobs-version": envelope.version,
             "tenant": envelope.tenant,
             "traceparent": envelope.traceparent,
             "tracestate": tracestate.other_members(envelope.tracestate),
             "baggage": envelope.baggage,
-            "idempotency-key": envelope.idempotency_key,
+            "actorjobs-idempotency-key": envelope.idempotency_key,
             # The driver would round a float to single precision.
-            "delay": None if envelope.delay is None else repr(envelope.delay),
-            "expires-in": None if envelope.expires_in is None else repr(envelope.expires_in),
-            "run-at": None if envelope.run_at is None else envelope.run_at.isoformat(),
-            "published-at": now.isoformat(),
+            "actorjobs-delay": None if envelope.delay is None else repr(envelope.delay),
+            "actorjobs-expires-in": None if envelope.expires_in is None else repr(envelope.expires_in),
+            "actorjobs-run-at": None if envelope.run_at is None else envelope.run_at.isoformat(),
+            "actorjobs-published-at": now.isoformat(),
             OPTIONS_HEADER: codec.encode(options, what="options", limit=codec.LIMITS.payload, error=InvalidOption),
         }
         return cls(
-            job=envelope.job,
+            type=envelope.job,
             message_id=envelope.id,
             priority=envelope.priority,
             headers={name: value for name, value in headers.items() if value is not None},
@@ -108,12 +116,53 @@ class JobMessage:
     @property
     def is_deduplicated(self) -> bool:
         """Whether a second delivery of this message resolves to the same run."""
-        return bool(self.message_id) or "run-id" in self.headers or "idempotency-key" in self.headers
+        return (
+            bool(self.message_id) or "actorjobs-run-id" in self.headers or "actorjobs-idempotency-key" in self.headers
+        )
+
+    @property
+    def is_from_producer(self) -> bool:
+        """Whether a `Producer` sent the message, with a payload in the stored form."""
+        return OPTIONS_HEADER in self.headers
 
     @property
     def text_headers(self) -> dict[str, str]:
         """The headers that hold text, for extracting the trace context."""
         return {name: value for name, value in self.headers.items() if isinstance(value, str)}
+
+    def check_headers(self) -> None:
+        """Raise `InvalidOption` if a header that is meant for actorjobs would be ignored."""
+        for name in self.headers:
+            if name.startswith(_PREFIX) and not _KNOWN_HEADERS.fullmatch(name):
+                raise InvalidOption(
+                    f"The {name} header is unknown. Check its spelling, or upgrade the workers. "
+                    "The tenant and W3C trace headers have no prefix."
+                )
+        if self.is_from_producer and "run-id" in self.headers and "actorjobs-run-id" not in self.headers:
+            raise InvalidOption(
+                f"Expected headers with the prefix {_PREFIX}, got a message from a 0.1.0 Producer. "
+                "Upgrade the producer, and dispatch the job again."
+            )
+
+    def resolve_job(self, registered: Container[str]) -> str:
+        """Return the name of the requested job, which may be unregistered or invalid.
+
+        Raises:
+            InvalidOption: Nothing in the message names a job.
+        """
+        if (job := self.read_text("actorjobs-job")) is not None:
+            return job
+        is_final = self.is_from_producer or (self.type is not None and self.type in registered)
+        # Under a wide binding, an unknown routing key would create a run that waits forever.
+        if not is_final and self.routing_key is not None and self.routing_key in registered:
+            return self.routing_key
+        if self.type:
+            return self.type
+        received = "neither" if self.routing_key is None else "only a routing key that names no registered job"
+        raise InvalidOption(
+            f"Expected the type property or the actorjobs-job header to name a job, got {received}. "
+            "Set one of them, or use a bound exchange and make the routing key a job's name or alias."
+        )
 
     def read_text(self, name: str) -> str | None:
         """Return a header that holds a string or an integer, as a string."""
@@ -147,7 +196,7 @@ class JobMessage:
             )
         return cast("dict[str, Any]", options)
 
-    def _read(self, name: str, types: tuple[type, ...], convert: Callable[[Any], T], expected: str) -> T | None:
+    def _read(self, name: str, types: tuple[Any, ...], convert: Callable[[Any], T], expected: str) -> T | None:
         value = self.headers.get(name)
         if value is None:
             return None

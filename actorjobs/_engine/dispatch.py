@@ -79,18 +79,19 @@ class DispatchPipeline:
         tx: Transaction | None = None,
         *,
         is_replay: bool = False,
-        skip_middleware: bool = False,
+        middleware: Sequence[DispatchMiddleware] | None = None,
     ) -> Accepted:
         """Accept one envelope.
 
         `is_replay` skips the policy check, because the replay has already been
-        authorized. `skip_middleware` marks the inner call at the end of the middleware
-        chain.
+        authorized. `middleware` replaces the runtime's dispatch middleware.
         """
         services = self._services
         if tx is not None:
             tx = resolve_transaction(tx)
-        if self._middleware and not skip_middleware:
+        if middleware is None:
+            middleware = self._middleware
+        if middleware:
 
             async def accept(outgoing: Envelope) -> Accepted:
                 # An envelope that middleware has replaced is validated like a hand-built envelope.
@@ -98,9 +99,9 @@ class DispatchPipeline:
                     check_envelope(outgoing, services.registry)
                 else:  # Its payload may have grown in place.
                     check_payload_size(outgoing, services.registry.jobs.get(outgoing.job))
-                return await self.accept(outgoing, tx, is_replay=is_replay, skip_middleware=True)
+                return await self.accept(outgoing, tx, is_replay=is_replay, middleware=())
 
-            return await wrap_in_middleware(accept, self._middleware)(envelope)
+            return await wrap_in_middleware(accept, middleware)(envelope)
         envelope = complete_envelope(envelope, services.registry)
         with services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
             if self._authorize and not is_replay:

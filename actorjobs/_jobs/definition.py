@@ -126,6 +126,8 @@ class Definition(JobSignature):
         if constructor_args_json is not None:
             self.constructor_args(constructor_args_json)
         if version == RAW_VERSION:
+            if json_text in ("[]", "null") and self.payload.fields is not None:  # A publisher sent no arguments.
+                json_text = "{}"
             return self.payload.codec.decode(json_text, by_alias=None, by_name=None)
         if version is not None and version != self.version:
             json_text = self._upcast(json_text, version)

@@ -29,7 +29,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.queue }} holds {{ $value }} messages that could not become runs"
-          action: Read the rejection-reason header of each message, then republish or delete it.
+          action: Read the actorjobs-rejection-reason header of each message, then republish or delete it.
       - alert: ActorjobsRabbitmqAlarm
         expr: >-
           max by (instance) (rabbitmq_alarms_memory_used_watermark) > 0

@@ -53,7 +53,7 @@ tests:
           - exp_labels: { severity: ticket, vhost: v, queue: "aj.v2:default:rejected" }
             exp_annotations:
               summary: "aj.v2:default:rejected holds 3 messages that could not become runs"
-              action: Read the rejection-reason header of each message, then republish or delete it.
+              action: Read the actorjobs-rejection-reason header of each message, then republish or delete it.
       - { eval_time: 12m, alertname: ActorjobsRabbitmqRejectedMessages, exp_alerts: [] }
 
   - name: a memory alarm and a disk alarm both page

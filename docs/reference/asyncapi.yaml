@@ -16,7 +16,8 @@ servers:
 channels:
   work:
     address: "aj.v2:{namespace}:q.{queue}"
-    description: A work queue. Publish to the default exchange, with this address as the routing key.
+    description: A work queue. Publish to the default exchange, with this address as the routing key,
+      or to an exchange that you have bound to the queue.
     parameters:
       namespace: { $ref: "#/components/parameters/namespace" }
       queue: { description: The name of the actorjobs queue., default: default }
@@ -74,7 +75,8 @@ components:
       summary: A request for one run.
       description: >-
         Set the AMQP property `type` to the job name, and `message_id` to an idempotency key. The properties `priority`
-        (1 to 9) and `user_id` are optional. In the examples, the job is `mail:welcome`.
+        (1 to 9) and `user_id` are optional. The header `actorjobs-job` or the routing key of a bound exchange can
+        name the job instead. In the examples, the job is `mail:welcome`.
       headers:
         type: object
         properties:
@@ -82,17 +84,20 @@ components:
           traceparent: { type: string, description: The W3C trace context to continue. }
           tracestate: { type: string, description: The W3C trace state. }
           baggage: { type: string, description: The W3C baggage. }
-          delay: { $ref: "#/components/schemas/seconds" }
-          run-at: { $ref: "#/components/schemas/time" }
-          expires-in: { $ref: "#/components/schemas/seconds" }
-          published-at: { $ref: "#/components/schemas/time" }
-          version: { type: [integer, string], description: The payload's version. }
-          idempotency-key: { type: string, maxLength: 255, description: Overrides the message_id property. }
-          run-id: { type: string, format: uuid, description: "The ID for the run, in lowercase." }
+          actorjobs-job: { type: string, description: The job name. Overrides the type property. }
+          actorjobs-delay: { $ref: "#/components/schemas/seconds" }
+          actorjobs-run-at: { $ref: "#/components/schemas/time" }
+          actorjobs-expires-in: { $ref: "#/components/schemas/seconds" }
+          actorjobs-published-at: { $ref: "#/components/schemas/time" }
+          actorjobs-version: { type: [integer, string], description: The payload's version. }
+          actorjobs-idempotency-key: { type: string, maxLength: 255, description: Overrides the message_id property. }
+          actorjobs-run-id: { type: string, format: uuid, description: "The ID for the run, in lowercase." }
+          actorjobs-attempt: { type: integer, description: Set by actorjobs.Producer for operators. }
           actorjobs-options: { type: string, description: Reserved for actorjobs.Producer. }
       payload:
         description: The job's payload, of at most 256 KiB unless the job sets max_size.
-        type: object
+          An empty array or null means no arguments.
+        type: [object, array, "null"]
       examples:
         - name: minimal
           payload: { email: ada@example.org }
@@ -104,14 +109,15 @@ components:
             baggage: plan=pro
           payload: { email: ada@example.org }
         - name: delayed
-          headers: { delay: 600, expires-in: "3600", published-at: "2027-01-31T09:00:00Z" }
+          headers: { actorjobs-delay: 600, actorjobs-expires-in: "3600", actorjobs-published-at: "2027-01-31T09:00:00Z" }
           payload: { email: ada@example.org }
         - name: scheduled
           headers:
-            run-at: "2027-01-31T10:00:00Z"
-            version: 1
-            idempotency-key: signup-7
-            run-id: 0194bb9e-5a80-7c3d-9f21-6b0e8d4a17c5
+            actorjobs-run-at: "2027-01-31T10:00:00Z"
+            actorjobs-job: "mail:welcome"
+            actorjobs-version: 1
+            actorjobs-idempotency-key: signup-7
+            actorjobs-run-id: 0194bb9e-5a80-7c3d-9f21-6b0e8d4a17c5
           payload: { email: ada@example.org }
 
     notification:
@@ -121,17 +127,17 @@ components:
         amqp: { messageType: actorjobs.notification }
       headers:
         type: object
-        required: [job, run-id, attempt]
+        required: [actorjobs-job, actorjobs-run-id, actorjobs-attempt]
         properties:
-          job: { type: string, description: The job name. }
-          run-id: { type: string, format: uuid }
-          attempt: { type: integer, description: The number of the attempt that is due. }
+          actorjobs-job: { type: string, description: The job name. }
+          actorjobs-run-id: { type: string, format: uuid }
+          actorjobs-attempt: { type: integer, description: The number of the attempt that is due. }
       payload:
         description: The number of runs that the message announces.
         type: string
         pattern: "^[0-9]{1,9}$"
       examples:
-        - headers: { job: "mail:welcome", run-id: 0194bb9e-5a80-7c3d-9f21-6b0e8d4a17c5, attempt: 1 }
+        - headers: { actorjobs-job: "mail:welcome", actorjobs-run-id: 0194bb9e-5a80-7c3d-9f21-6b0e8d4a17c5, actorjobs-attempt: 1 }
           payload: "1"
 
     rejected:
@@ -140,10 +146,12 @@ components:
       headers:
         type: object
         properties:
-          rejection-reason: { type: string, description: The error's class and message. }
-          original-queue: { type: string, description: The full name of the work queue. }
-          original-user-id: { type: string, description: The original user_id property. }
-          original-expiration: { type: string, description: The original expiration property. }
-          original-cc: { type: array, description: The original CC header. }
+          actorjobs-rejection-reason: { type: string, description: The error's class and message. }
+          actorjobs-original-queue: { type: string, description: The full name of the work queue. }
+          actorjobs-original-exchange: { type: string, description: The original exchange. }
+          actorjobs-original-routing-key: { type: string, description: The original routing key. }
+          actorjobs-original-user-id: { type: string, description: The original user_id property. }
+          actorjobs-original-expiration: { type: string, description: The original expiration property. }
+          actorjobs-original-cc: { type: array, description: The original CC header. }
       payload:
         description: The original body, which may not be JSON.

@@ -166,7 +166,7 @@ class Site:
                 if isinstance(message.delivery, Basic.GetOk):
                     headers = message.header.properties.headers or {}
                     assert (message.header.properties.message_type, message.body) == ("actorjobs.notification", b"1")
-                    taken.add((headers["job"], headers["run-id"], headers["attempt"]))
+                    taken.add((headers["actorjobs-job"], headers["actorjobs-run-id"], headers["actorjobs-attempt"]))
                 elif len(taken) >= at_least:
                     return taken
                 else:

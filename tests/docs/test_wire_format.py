@@ -65,7 +65,13 @@ def test_job_headers_match_what_a_producer_can_send() -> None:
     text = dict.fromkeys(("tenant", "baggage", "idempotency_key"), "a") | {"tracestate": "a=b"}
     envelope = welcome.envelope("ada").model_copy(update={**text, "delay": 1, "expires_in": 1, "run_at": now})
     sent = set(JobMessage.from_envelope(envelope, now=now).headers)
-    assert sent - {"job", "attempt"} == header_names("job")  # Workers ignore these two.
+    assert sent == header_names("job")
+    assert {name for name in sent if not name.startswith("actorjobs-")} == {
+        "tenant",
+        "traceparent",
+        "tracestate",
+        "baggage",
+    }
 
 
 def test_rejection_headers_match_the_code() -> None:
@@ -79,7 +85,9 @@ def test_notification_example_is_recognized() -> None:
     [example] = MESSAGES["notification"]["examples"]
     message_type = MESSAGES["notification"]["bindings"]["amqp"]["messageType"]
     properties = Basic.Properties(message_type=message_type, headers=example["headers"])
-    assert parse_notification("mail", deliver(example["payload"].encode(), properties)) is not None
+    notification = parse_notification("mail", deliver(example["payload"].encode(), properties))
+    assert notification is not None
+    assert notification.attempt.job == "mail:welcome"
     assert set(example["headers"]) == header_names("notification")
 
 
@@ -87,7 +95,7 @@ def test_notification_example_is_recognized() -> None:
 async def test_job_examples_become_runs(rabbitmq_server: str, sqlite_url: str) -> None:
     examples = {example["name"]: example for example in MESSAGES["job"]["examples"]}
     used = {name for example in examples.values() for name in example.get("headers", ())}
-    assert used == header_names("job") - {"actorjobs-options"}
+    assert used == header_names("job") - {"actorjobs-options", "actorjobs-attempt"}
     namespace = f"docs-{uuid4().hex[:12]}"
     queue = DOCUMENT["channels"]["work"]["address"].format(namespace=namespace, queue="mail")
     runtime = aj.Runtime(jobs=[welcome], store=sqlite_url, broker=rabbitmq_server, namespace=namespace)
@@ -109,8 +117,8 @@ async def test_job_examples_become_runs(rabbitmq_server: str, sqlite_url: str) -
 
     traced = examples["traced"]["headers"]
     scheduled = examples["scheduled"]["headers"]
-    assert runs.keys() == {"minimal", "traced", "delayed", scheduled["idempotency-key"]}
+    assert runs.keys() == {"minimal", "traced", "delayed", scheduled["actorjobs-idempotency-key"]}
     assert runs["traced"].tenant == traced["tenant"]
     assert runs["traced"].trace_id == traced["traceparent"].split("-")[1]
     assert runs["delayed"].expires_at is not None
-    assert runs[scheduled["idempotency-key"]].id == scheduled["run-id"]
+    assert runs[scheduled["actorjobs-idempotency-key"]].id == scheduled["actorjobs-run-id"]

@@ -440,7 +440,7 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
             findings.append(Finding(f"queue {queue.name}", "warning", message, advice))
     if info.rejected:
         message = f"{plural(info.rejected, 'message')} in {info.rejected_queue} could not become runs"
-        advice = "Read the rejection-reason header of each message, then republish or delete it."
+        advice = "Read the actorjobs-rejection-reason header of each message, then republish or delete it."
         findings.append(Finding("rejected messages", "warning", message, advice))
     if info.is_blocked:
         message = "RabbitMQ is blocking publishers because it is low on memory or disk space"

@@ -198,7 +198,7 @@ def build_properties(message: JobMessage, user: str | None) -> Basic.Properties:
     """Return the AMQP properties with which `user` publishes a job message."""
     headers: Mapping[str, Any] = message.headers
     return Basic.Properties(
-        message_type=message.job,
+        message_type=message.type,
         message_id=message.message_id,
         priority=message.priority,
         user_id=user,

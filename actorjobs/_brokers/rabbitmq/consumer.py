@@ -54,6 +54,8 @@ class _Delivery:
     received_at: float
     attempt: NextAttempt | None = None
     """The attempt that the message names, or `None` until its job has been recorded."""
+    announced: NextAttempt | None = None
+    """The attempt that became due under the job's run ID while it was being recorded."""
 
 
 class QueueConsumer:
@@ -165,7 +167,7 @@ class QueueConsumer:
         """Keep the run's job message as its notification. Return `False` if it has none."""
         delivery = self._recording.pop(attempt.run_id, None)
         if delivery is not None:
-            delivery.attempt = attempt
+            delivery.announced = attempt
         return delivery is not None
 
     # The reconciler's side
@@ -358,7 +360,9 @@ class QueueConsumer:
         finally:
             if recording.get(job.run_id) is delivery:
                 del recording[job.run_id]
-        if delivery.attempt is not None:
+        # A rejected message may share its run ID with the message that created the run.
+        if disposition == "recorded" and delivery.announced is not None:
+            delivery.attempt = delivery.announced
             return True
         channel = message.channel
         with suppress(BrokerUnavailable, ChannelRejected):

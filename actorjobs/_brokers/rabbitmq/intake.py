@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from copy import copy
 from typing import Any, Literal
 
@@ -12,16 +13,23 @@ from pamqp.commands import Basic
 
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.notifier import RecordJob
-from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher
-from actorjobs._brokers.rabbitmq.connection import Connection, UnreadableProperties
-from actorjobs._brokers.rabbitmq.notifications import MESSAGE_TYPE
-from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher, QueueNotDeclared
+from actorjobs._brokers.rabbitmq.connection import Connection, Session, UnreadableProperties
+from actorjobs._brokers.rabbitmq.declaration import Declarer
+from actorjobs._brokers.rabbitmq.notifications import BLOCKED_SECONDS, MESSAGE_TYPE
 from actorjobs._codec import clip
 from actorjobs._model.run import new_id
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import one_line
-from actorjobs._tasks import ErrorLog
-from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, NoRuntime, StoreUnavailable
+from actorjobs._tasks import ErrorLog, start_task
+from actorjobs.errors import (
+    ActorJobsError,
+    BrokerUnavailable,
+    InvalidOption,
+    NoRuntime,
+    StoreUnavailable,
+    TopologyMismatch,
+)
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -37,17 +45,18 @@ Disposition = Literal["recorded", "rejected", "uncopyable"]
 class Intake:
     """The handler of the job messages on a worker's queues.
 
-    While the database or the rejected-messages queue is unavailable, it keeps trying,
-    and the message stays unacknowledged.
+    While the database is unavailable, it keeps trying, and the message stays
+    unacknowledged.
     """
 
-    def __init__(self, *, topology: Topology, connection: Callable[[], Connection | None], clock: Clock) -> None:
-        """Create the intake. `connection()` returns the publishing connection, if open."""
+    def __init__(self, *, declarer: Declarer, session: Session, clock: Clock) -> None:
+        """Create the intake, which publishes rejected copies through `session`."""
         self.record: RecordJob | None = None
         self.recorded = 0
         self.rejected = 0
-        self._topology = topology
-        self._connection = connection
+        self._declarer = declarer
+        self._topology = declarer.topology
+        self._session = session
         self._clock = clock
         self._publisher = ConfirmedPublisher()
         self._log = ErrorLog(
@@ -82,7 +91,7 @@ class Intake:
         assert self.record is not None
         if isinstance(message.header.properties, UnreadableProperties):
             raise InvalidOption("Cannot decode the message's AMQP properties. Check their types and ranges.")
-        if job.job == MESSAGE_TYPE:
+        if job.type == MESSAGE_TYPE:
             raise InvalidOption(f"The type {MESSAGE_TYPE} is reserved for notifications from actorjobs.")
         while True:
             try:
@@ -100,8 +109,11 @@ class Intake:
         while properties is not None:
             try:
                 await self._publish(message.body, properties)
-            except BrokerUnavailable as unavailable:
-                await self._back_off(str(unavailable))
+            except (BrokerUnavailable, TopologyMismatch) as failure:
+                if self._declarer.differing.isdisjoint(map(str, self._topology.queue(queue))):
+                    properties = None  # Waiting would stall the queue. Dead-lettering works even during an alarm.
+                else:  # A queue with other arguments might discard the message instead.
+                    await self._back_off(str(failure))
             else:
                 break
         self.rejected += 1
@@ -115,10 +127,30 @@ class Intake:
         return "uncopyable" if properties is None else "rejected"
 
     async def _publish(self, body: bytes, properties: Basic.Properties) -> None:
-        connection = self._connection()
+        """Publish a rejected copy, and give up as soon as an alarm blocks the connection."""
+        if not self._session.connections:  # The runtime has only just opened.
+            await self._session.wait_for_first_attempt()
+        connection = self._session.connection
         if connection is None:
             raise BrokerUnavailable("The publishing connection is unavailable.")
-        await self._publisher.publish(connection, self._topology.rejected, body, properties)
+        if not await connection.is_blocked():
+            # RabbitMQ reports an alarm only in response to a publish, which it then does not confirm.
+            publishing = start_task(self._declare_and_publish(connection, body, properties))
+            try:
+                while not publishing.done() and not await connection.is_blocked():
+                    await asyncio.wait({publishing}, timeout=BLOCKED_SECONDS)
+                if publishing.done():
+                    return publishing.result()
+            finally:
+                publishing.cancel()
+        raise BrokerUnavailable("RabbitMQ has blocked the connection because it is low on memory or disk space.")
+
+    async def _declare_and_publish(self, connection: Connection, body: bytes, properties: Basic.Properties) -> None:
+        try:
+            await self._publisher.publish(connection, self._topology.rejected, body, properties)
+        except QueueNotDeclared:  # An operator may delete the queue to empty it.
+            await self._declarer.shared(connection)
+            await self._publisher.publish(connection, self._topology.rejected, body, properties)
 
     async def _back_off(self, reason: str) -> None:
         self._log.record(reason)
@@ -137,15 +169,26 @@ def read_job_message(message: DeliveredMessage) -> JobMessage:
         for name, value in (properties.headers or {}).items()
         if value is not None
     }
+    exchange, routing_key = _read_route(message)
     return JobMessage(
-        job=properties.message_type,
+        type=properties.message_type,
+        routing_key=routing_key if exchange else None,
         message_id=properties.message_id or None,
         priority=properties.priority,
         user=properties.user_id or None,
         headers=headers,
         body=message.body,
-        run_id=str(headers["run-id"]) if "run-id" in headers else new_id(),
+        run_id=str(headers["actorjobs-run-id"]) if "actorjobs-run-id" in headers else new_id(),
     )
+
+
+def _read_route(message: DeliveredMessage) -> tuple[str, str]:
+    """Return the exchange and routing key, or the original ones of a republished copy."""
+    match message.exchange, message.header.properties.headers:
+        case "", {"actorjobs-original-exchange": str(exchange), "actorjobs-original-routing-key": str(routing_key)}:
+            return exchange, routing_key
+        case _:
+            return message.exchange or "", message.routing_key or ""
 
 
 def _decode(value: object) -> object:
@@ -165,15 +208,18 @@ def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> B
     # to more queues.
     given: Mapping[str, Any] = original.headers or {}
     displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": given.get("CC")}
+    exchange, routing_key = _read_route(message)
     properties = copy(original)
     properties.expiration = None
     properties.user_id = None
     properties.delivery_mode = PERSISTENT
     properties.headers = {
         **{name: value for name, value in given.items() if name not in ("CC", "BCC")},
-        **{f"original-{name}": value for name, value in displaced.items() if value},
-        "original-queue": queue,
-        "rejection-reason": reason,
+        **{f"actorjobs-original-{name}": value for name, value in displaced.items() if value},
+        "actorjobs-original-exchange": exchange,
+        "actorjobs-original-routing-key": routing_key,
+        "actorjobs-original-queue": queue,
+        "actorjobs-rejection-reason": reason,
     }
     try:
         return properties if len(properties.marshal()) <= MAX_PROPERTIES_SIZE else None

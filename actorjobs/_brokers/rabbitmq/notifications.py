@@ -207,7 +207,11 @@ class Publisher:
             properties = Basic.Properties(
                 message_type=MESSAGE_TYPE,
                 message_id=attempt.run_id,
-                headers={"job": attempt.job, "run-id": attempt.run_id, "attempt": attempt.attempt},
+                headers={
+                    "actorjobs-job": attempt.job,
+                    "actorjobs-run-id": attempt.run_id,
+                    "actorjobs-attempt": attempt.attempt,
+                },
                 # RabbitMQ 4.3 treats a missing priority as 4, which would overtake the
                 # job messages from aio-pika, whose default is 0.
                 priority=0,
@@ -224,7 +228,8 @@ def parse_notification(queue: str, message: DeliveredMessage) -> Notification | 
     if properties.message_type != MESSAGE_TYPE or not message.body.isdigit() or len(message.body) > MAX_DIGITS:
         return None
     match properties.headers:
-        case {"job": str(job), "run-id": str(run_id), "attempt": int(attempt)} if len(job) <= 128 and len(run_id) <= 36:
-            return Notification(NextAttempt(queue, job, run_id, attempt), int(message.body))
-        case _:
-            return None
+        case {"actorjobs-job": str(job), "actorjobs-run-id": str(run_id), "actorjobs-attempt": int(number)}:
+            attempt = NextAttempt(queue, job[:128], run_id[:36], number)
+        case _:  # The headers are only informative, and those of another release may differ.
+            attempt = NextAttempt(queue, "", "", 0)
+    return Notification(attempt, int(message.body))

@@ -63,12 +63,12 @@ class RabbitNotifier(Notifier):
         self.topology = Topology(namespace)
         self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
         self._publisher = Publisher(self._declarer)
-        self._intake = Intake(topology=self.topology, connection=lambda: self._usable_connection, clock=clock)
         self._reconciler = DepthReconciler(store=store, notifier=self, publisher=self._publisher, clock=clock)
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
         self._publishing = self._create_session("publish", self._publish)
         self._consuming = self._create_session("consume", self._consume)
+        self._intake = Intake(declarer=self._declarer, session=self._publishing, clock=clock)
 
     def _create_session(self, role: str, work: Work) -> Session:
         return Session(role=role, url=self.url, name=self._name, work=work, clock=self._clock, random=self._random)

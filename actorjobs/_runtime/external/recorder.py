@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
+from functools import partial
 from hashlib import sha256
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
+import orjson
 from pydantic import ValidationError
 
 from actorjobs import _codec as codec
 from actorjobs._brokers.job_message import OPTIONS_HEADER, JobMessage
+from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher, inherited_fields, tenant
 from actorjobs._jobs.envelope_validation import validate_envelope
+from actorjobs._jobs.middleware import DispatchNext
 from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate
-from actorjobs._model.run import RAW_VERSION, Envelope, is_run_id, new_id, new_traceparent
+from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, Run, is_run_id, new_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
     ActorJobsError,
@@ -30,6 +33,7 @@ from actorjobs.errors import (
     PayloadInvalid,
     PolicyDenied,
     RunNotFound,
+    StoreUnavailable,
 )
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
@@ -48,6 +52,7 @@ class JobRecorder:
         self._registry = services.registry
         self._clock = services.clock
         self._store = services.store
+        self._middleware = services.hooks.dispatch_middleware
         self._pipeline = pipeline
         self._queues = queues
 
@@ -70,10 +75,12 @@ class JobRecorder:
             external_publisher.reset(token)
 
     async def _dispatch_with_retries(self, envelope: Envelope, message: JobMessage) -> None:
+        # As the innermost middleware, the check sees the envelope as it is stored.
+        middleware = (*self._middleware, partial(self._verify_duplicate, message))
         for number in range(1, MAX_TRIES + 1):
             try:
                 async with asyncio.timeout(RECORD_TIMEOUT):
-                    await guard_cancellation(self._dispatch(envelope, message))
+                    await guard_cancellation(self._pipeline.accept(envelope, middleware=middleware))
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
@@ -86,40 +93,60 @@ class JobRecorder:
             else:
                 return
 
-    async def _dispatch(self, envelope: Envelope, message: JobMessage) -> None:
-        """Dispatch the envelope, and check that an existing run is really a duplicate."""
+    async def _verify_duplicate(self, message: JobMessage, envelope: Envelope, call_next: DispatchNext) -> Accepted:
+        """Check that a message with the ID or key of an existing run has its payload too."""
         try:
-            accepted = await self._pipeline.accept(envelope)
+            accepted = await call_next(envelope)
         except IdempotencyConflict as conflict:
-            if not await self._differs_only_in_defaults(conflict.run_id, envelope, message):
+            if not self._has_payload(await self._get_run(conflict.run_id), envelope, message):
                 raise
-            return
-        if accepted.existing and accepted.run_id == envelope.id:
-            with suppress(RunNotFound):
-                run = await self._store.runs.get(envelope.id)
-                if (run.job, run.tenant) != (envelope.job, envelope.tenant):
-                    raise InvalidOption("The run-id header is the ID of a run of another job or tenant. Use a new ID.")
-
-    async def _differs_only_in_defaults(self, run_id: str, envelope: Envelope, message: JobMessage) -> bool:
-        """Return `True` if the run has this payload, apart from generated defaults."""
+            return Accepted(run_id=conflict.run_id, existing=True)
+        if not accepted.existing or accepted.run_id != envelope.id:
+            return accepted
+        run = await self._get_run(envelope.id)
         definition = self._registry.jobs.get(envelope.job)
+        if run.tenant != envelope.tenant or run.job not in (envelope.job, *(definition.aliases if definition else ())):
+            raise InvalidOption(
+                "The actorjobs-run-id header is the ID of a run of another job or tenant. Use a new ID."
+            )
+        if not self._has_payload(run, envelope, message) and not await self._is_replaced(run, message):
+            raise IdempotencyConflict(
+                f"The actorjobs-run-id header is the ID of run {run.id}, which has a different payload. "
+                "Use a new ID for new work.",
+                run_id=run.id,
+            )
+        return accepted
+
+    async def _get_run(self, run_id: str) -> Run:
         try:
             run = await self._store.runs.get(run_id)
         except RunNotFound:
-            return False
-        if definition is None or OPTIONS_HEADER in message.headers or envelope.version != definition.version:
-            return False
-        payload = codec.parse(message.body or b"{}")
-        if run.version == RAW_VERSION:  # The first delivery preceded the job's deployment.
-            return bool(run.payload == payload)
-        return _matches(run.payload, envelope.payload, definition.encode_payload(payload))
+            raise StoreUnavailable(f"Run {run_id} was deleted while a message was compared with it.") from None
+        if run.missing_key is not None:
+            raise missing_key_error(run.missing_key)
+        return run
+
+    async def _is_replaced(self, run: Run, message: JobMessage) -> bool:
+        """Return `True` if `Unique` has overwritten the payload that a `Producer` sent."""
+        return message.is_from_producer and any(
+            entry.event == "replaced" for entry in await self._store.runs.history(run.id)
+        )
+
+    def _has_payload(self, run: Run, envelope: Envelope, message: JobMessage) -> bool:
+        """Return `True` if the run has this payload, apart from generated defaults."""
+        definition = self._registry.jobs.get(envelope.job)
+        stored, received = run.payload, envelope.payload
+        if definition is not None and envelope.version == definition.version and not message.is_from_producer:
+            if run.version == RAW_VERSION:  # The first delivery preceded the job's deployment.
+                received = _parse_body(None, message.body)
+            else:
+                first, second = (definition.encode_payload(_parse_body(definition, message.body)) for _ in range(2))
+                stored, received = _mask(stored, first, second), _mask(received, first, second)
+        return _is_same_json(stored, received) and _is_same_json(run.constructor_args, envelope.constructor_args)
 
     def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
-        if not message.job:
-            raise InvalidOption(
-                "Expected the message's type property to name a job, got none. Set type to the job name."
-            )
-        job = check_job_name(message.job)
+        message.check_headers()
+        job = check_job_name(message.resolve_job(self._registry.jobs))
         # A run of an unknown job waits for a worker that has the job, as during a deploy.
         definition = self._registry.jobs.get(job)
         template = {"job": job} if definition is None else definition.template
@@ -143,11 +170,15 @@ class JobRecorder:
             # Make the run due now, so that its first attempt dead-letters it. Uniqueness
             # would fail on this payload, and `run_at` defers the limit keys to the claim.
             fields |= {"run_at": self._clock.now(), "delay": None, "expires_in": None, "unique": None}
-        if producer_options is None and _replaces_duplicates(fields) and "idempotency-key" not in message.headers:
+        if (
+            producer_options is None
+            and _replaces_duplicates(fields)
+            and "actorjobs-idempotency-key" not in message.headers
+        ):
             # Such a job cannot have an idempotency key. With an ID that the consumer does
             # not expect, it acknowledges the message immediately instead of holding it.
             fields["idempotency_key"] = None
-            fields["id"] = message.run_id if "run-id" in message.headers else new_id()
+            fields["id"] = message.run_id if "actorjobs-run-id" in message.headers else new_id()
         fields.update(queue=queue, payload=payload)
         try:
             envelope = Envelope(**fields)
@@ -160,7 +191,7 @@ class JobRecorder:
 
     def _deduct_age(self, envelope: Envelope, message: JobMessage) -> Envelope:
         """Make the delay and the expiry count from the time of publication, if known."""
-        published_at = message.read_time("published-at")
+        published_at = message.read_time("actorjobs-published-at")
         if published_at is None:
             return envelope
         if self._registry.defaults is not None:
@@ -174,23 +205,25 @@ class JobRecorder:
 def _read_fields(message: JobMessage) -> dict[str, Any]:
     """Return the validated envelope fields that the properties and public headers set."""
     if not is_run_id(message.run_id):
-        raise InvalidOption("Expected the run-id header to be a lowercase UUID. Omit it to have one generated.")
+        raise InvalidOption(
+            "Expected the actorjobs-run-id header to be a lowercase UUID. Omit it to have one generated."
+        )
     options: dict[str, Any] = {
         "tenant": message.read_text("tenant"),
-        "delay": message.read_seconds("delay"),
-        "run_at": message.read_time("run-at"),
-        "expires_in": message.read_seconds("expires-in"),
-        "idempotency_key": message.read_text("idempotency-key"),
+        "delay": message.read_seconds("actorjobs-delay"),
+        "run_at": message.read_time("actorjobs-run-at"),
+        "expires_in": message.read_seconds("actorjobs-expires-in"),
+        "idempotency_key": message.read_text("actorjobs-idempotency-key"),
         # Some clients, including aio-pika, send 0 if no priority is set.
         "priority": min(message.priority, MAX_PRIORITY) if message.priority else None,
     }
     if options["idempotency_key"] is None and message.message_id and message.message_id != message.run_id:
         options["idempotency_key"] = _to_key(message.message_id)
-    if options["idempotency_key"] is not None and OPTIONS_HEADER not in message.headers:
+    if options["idempotency_key"] is not None and not message.is_from_producer:
         options["on_failed_key"] = "return"  # A redelivery must not restart a run that has failed in the meantime.
     fields = {**check_options(options), "id": message.run_id}
-    if (version := message.read_integer("version")) is not None:
-        fields["version"] = check_version(version, "the version header")
+    if (version := message.read_integer("actorjobs-version")) is not None:
+        fields["version"] = check_version(version, "the actorjobs-version header")
     return fields
 
 
@@ -223,7 +256,7 @@ def _read_payload(definition: Definition | None, body: bytes, version: int, *, i
     Raises:
         PayloadInvalid: The body is not JSON that can be stored.
     """
-    payload = codec.parse(body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
+    payload = _parse_body(definition, body, is_raw=is_raw)
     if definition is None or version > definition.version:
         return payload, True
     try:
@@ -236,6 +269,13 @@ def _read_payload(definition: Definition | None, body: bytes, version: int, *, i
     return payload, _is_valid(definition, payload, version)
 
 
+def _parse_body(definition: Definition | None, body: bytes, *, is_raw: bool = True) -> Any:
+    payload = codec.parse(body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
+    # PHP encodes an empty map as [], and Go as null.
+    has_no_arguments = is_raw and payload in ([], None)
+    return {} if has_no_arguments and definition is not None and definition.payload.fields is not None else payload
+
+
 def _is_valid(definition: Definition, payload: object, version: int) -> bool:
     try:
         definition.decode_payload(codec.encode(payload), version=version)
@@ -244,14 +284,18 @@ def _is_valid(definition: Definition, payload: object, version: int) -> bool:
     return True
 
 
-def _matches(stored: object, first: object, second: object) -> bool:
-    """Compare a stored value with two encodings of one payload, wherever those agree."""
+def _mask(value: Any, first: Any, second: Any) -> Any:
+    """Blank the parts of a value in which two encodings of one payload differ."""
     if first == second:
-        return stored == first
-    if isinstance(stored, list) and isinstance(first, list) and isinstance(second, list):
-        lists = cast("tuple[list[object], ...]", (stored, first, second))
-        return len(set(map(len, lists))) == 1 and all(map(_matches, *lists))
-    if isinstance(stored, dict) and isinstance(first, dict) and isinstance(second, dict):
-        objects = cast("tuple[dict[str, object], ...]", (stored, first, second))
-        return all(_matches(*(value.get(key) for value in objects)) for key in {*objects[0], *objects[1]})
-    return True
+        return value
+    kinds = {type(value), type(first), type(second)}
+    if kinds == {dict}:
+        return {key: _mask(item, first.get(key), second.get(key)) for key, item in value.items()}
+    if kinds == {list} and len(value) == len(first) == len(second):
+        return list(map(_mask, value, first, second))
+    return value if kinds & {dict, list} else None
+
+
+def _is_same_json(*values: object) -> bool:
+    """Compare values as JSON, because `==` cannot tell `true` from `1`."""
+    return len({orjson.dumps(codec.decode(codec.encode(value)), option=orjson.OPT_SORT_KEYS) for value in values}) == 1

@@ -76,6 +76,14 @@ class Broker:
     async def send(self, body: bytes, properties: Basic.Properties) -> None:
         await self.channel.basic_publish(body, routing_key=self.work, properties=properties, mandatory=True)
 
+    async def emit(self, routing_key: str, body: bytes, **properties: Any) -> None:
+        """Publish an event to a topic exchange to which the work queue is bound."""
+        await self.channel.exchange_declare(self.namespace, exchange_type="topic", auto_delete=True)
+        await self.channel.queue_bind(self.work, self.namespace, "#")
+        await self.channel.basic_publish(
+            body, exchange=self.namespace, routing_key=routing_key, properties=Basic.Properties(**properties)
+        )
+
     async def take(self, queue: str) -> DeliveredMessage:
         """Wait for a message in a RabbitMQ queue, and remove it."""
         async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -87,7 +95,7 @@ class Broker:
 
     async def take_reason(self) -> str:
         """Remove the next rejected message, and return the reason for its rejection."""
-        return str(get_headers(await self.take(self.rejected))["rejection-reason"])
+        return str(get_headers(await self.take(self.rejected))["actorjobs-rejection-reason"])
 
     async def depth(self, queue: str) -> int:
         return (await self.channel.queue_declare(queue, passive=True)).message_count or 0

@@ -15,7 +15,7 @@ import pytest
 
 import actorjobs as aj
 from tests.brokers.external.app import count
-from tests.brokers.external.support import Broker, echo, open_broker, wait_until_finished
+from tests.brokers.external.support import Broker, echo, get_headers, open_broker, wait_until_finished
 from tests.brokers.pools import notifier_of, wait
 from tests.support.rabbitmq.conftest import cluster, cluster_of_module, node, node_of_module
 from tests.support.rabbitmq.nodes import Cluster, Node
@@ -157,6 +157,25 @@ async def test_memory_alarm_fails_dispatches_and_is_diagnosed(node: Node, sqlite
         messages = await broker.depth(broker.work)
         async with broker.runtime() as worker:
             assert [run.id for run in await wait_until_finished(worker, messages)] == [envelope.id]
+
+
+async def test_invalid_messages_do_not_stop_a_queue_during_an_alarm(node: Node, sqlite_url: str) -> None:
+    invalid = {b"invalid %d" % number for number in range(10)}
+    async with open_broker(node.url, "invalid", sqlite_url) as broker:
+        for body in invalid:
+            await broker.emit("order.created", body)
+            await broker.publish(echo.name, {"text": "valid"})
+    await node.set_alarm(True)
+    try:
+        async with open_broker(node.url, "invalid", sqlite_url) as broker, broker.runtime(queues={"work": 1}) as worker:
+            await wait_until_succeeded(worker, len(invalid))
+            while invalid:
+                message = await broker.take(broker.rejected)
+                invalid.discard(message.body)
+                for death in get_headers(message)["x-death"]:
+                    assert (death["exchange"], death["routing-keys"]) == ("invalid", ["order.created"])
+    finally:
+        await node.set_alarm(False)
 
 
 async def test_confirmed_jobs_survive_the_loss_of_the_queue_leader(cluster: Cluster, postgres_url: str) -> None:

@@ -99,7 +99,13 @@ async def test_priority_overrides_the_jobs_default_unless_it_is_zero(broker: Bro
 async def test_headers_set_the_tenant_trace_and_identity(broker: Broker) -> None:
     run_id = str(uuid4())
     trace = {"traceparent": TRACEPARENT, "tracestate": "vendor=1", "baggage": "plan=gold"}
-    headers = {**trace, "Tenant": bytearray(b"acme"), "run_id": run_id, "idempotency-key": 7, "unknown": [1]}
+    headers = {
+        **trace,
+        "Tenant": bytearray(b"acme"),
+        "Actorjobs_Run_Id": run_id,
+        "actorjobs-idempotency-key": 7,
+        "unknown": [1],
+    }
     async with broker.runtime() as worker:
         await broker.publish(ECHO, {"text": "a"}, message_id="overridden", headers=headers)
         [run] = await wait_until_finished(worker, 1)
@@ -122,9 +128,11 @@ async def test_headers_schedule_the_run(broker: Broker) -> None:
     times: list[object] = [FUTURE, "2100-01-01T00:00:00Z", "2100-01-01T01:00:00+01:00"]
     async with broker.runtime() as worker:
         for delay in delays:
-            await broker.publish(ECHO, {"text": "delay"}, headers={"delay": delay, "expires-in": 7200})
+            await broker.publish(
+                ECHO, {"text": "delay"}, headers={"actorjobs-delay": delay, "actorjobs-expires-in": 7200}
+            )
         for time in times:
-            await broker.publish(ECHO, {"text": "run-at"}, headers={"run-at": time})
+            await broker.publish(ECHO, {"text": "run-at"}, headers={"actorjobs-run-at": time})
         runs = await wait_until_recorded(worker, len(delays) + len(times))
     assert {run.state for run in runs} == {aj.RunState.SCHEDULED}
     assert [run.available_at for run in runs if run.payload == {"text": "run-at"}] == [FUTURE] * len(times)
@@ -136,12 +144,12 @@ async def test_headers_schedule_the_run(broker: Broker) -> None:
 async def test_delay_and_expiry_count_from_the_time_of_publication(broker: Broker) -> None:
     published_at = datetime.now(UTC) - timedelta(hours=2)
     async with broker.runtime() as worker:
-        for header in ("delay", "expires-in"):
-            headers = {header: 3600, "published-at": published_at.isoformat()}
+        for header in ("actorjobs-delay", "actorjobs-expires-in"):
+            headers = {header: 3600, "actorjobs-published-at": published_at.isoformat()}
             await broker.publish(ECHO, {"text": "a"}, message_id=header, headers=headers)
         runs = await wait_until_finished(worker, 2)
     states = {run.idempotency_key: run.state for run in runs}
-    assert states == {"delay": aj.RunState.SUCCEEDED, "expires-in": aj.RunState.EXPIRED}
+    assert states == {"actorjobs-delay": aj.RunState.SUCCEEDED, "actorjobs-expires-in": aj.RunState.EXPIRED}
 
 
 @pytest.mark.parametrize("text", ["a", "fail"])
@@ -188,7 +196,7 @@ async def test_job_aliases_and_field_aliases_are_resolved(broker: Broker) -> Non
 async def test_version_defaults_to_the_workers_version(broker: Broker) -> None:
     async with broker.runtime(letter) as worker:
         await broker.publish("external:letter", {"city": "current"})
-        await broker.publish("external:letter", {"town": "old"}, headers={"version": "1"})
+        await broker.publish("external:letter", {"town": "old"}, headers={"actorjobs-version": "1"})
         runs = await wait_until_finished(worker, 2)
     assert {run.result: run.version for run in runs} == {"current": 2, "old": 1}
 
@@ -200,7 +208,7 @@ async def test_unknown_job_and_newer_version_wait_for_a_deploy(broker: Broker) -
 
     async with broker.runtime() as worker:
         await broker.publish("external:unique", {"city": "unknown"})
-        await broker.publish(ECHO, {"city": "newer"}, headers={"version": 2})
+        await broker.publish(ECHO, {"city": "newer"}, headers={"actorjobs-version": 2})
         runs = await wait_until_recorded(worker, 2)
         assert await (await echo.dispatch("later")).result(timeout=TIMEOUT_SECONDS) == "later"
     async with broker.runtime(jobs=[unique, newer_echo]) as worker:
@@ -213,7 +221,7 @@ async def test_invalid_payload_becomes_a_dead_letter_that_can_be_replayed(broker
     async with broker.runtime(letter, unique, limited) as worker:
         await broker.publish("external:unique", {"wrong": 1})
         await broker.publish("external:limited", {"wrong": 1})
-        await broker.publish("external:letter", {"wrong": 1}, headers={"delay": 3600})
+        await broker.publish("external:letter", {"wrong": 1}, headers={"actorjobs-delay": 3600})
         await broker.publish("external:letter", b"[1]")
         runs = await wait_until_finished(worker, 4)
         assert len(runs) == 4
@@ -234,7 +242,7 @@ async def test_limits_and_unique_rules_apply(broker: Broker) -> None:
     async with broker.runtime(unique, limited) as worker:
         for city in ("Oslo", "Oslo", "Oslo", "Rome"):
             await broker.publish("external:limited", {"city": city})
-            await broker.publish("external:unique", {"city": city}, headers={"delay": 3600})
+            await broker.publish("external:unique", {"city": city}, headers={"actorjobs-delay": 3600})
         runs = await wait_until_recorded(worker, 8)
         assert sorted(run.payload["city"] for run in runs if run.job == "external:unique") == ["Oslo", "Rome"]
         await becomes(has_two_running)
@@ -356,7 +364,7 @@ async def test_urgent_message_overtakes_the_backlog(broker: Broker, monkeypatch:
         await wait.dispatch()
         await until(lambda: broker.latch.started)
         await asyncio.gather(*(broker.publish("brokers:wait", priority=0) for _ in range(30)))
-        await broker.publish("brokers:wait", priority=9, headers={"run-id": run_id})
+        await broker.publish("brokers:wait", priority=9, headers={"actorjobs-run-id": run_id})
         await wait_until_recorded(worker, 31)
         broker.latch.is_open.set()
         await wait_until_finished(worker, 31)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -12,7 +13,7 @@ from pydantic import BaseModel, Field
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import depth
 from actorjobs._runtime.external import recorder
-from tests.brokers.external.support import Broker, wait_until_finished, wait_until_recorded
+from tests.brokers.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -91,7 +92,9 @@ async def test_debounced_job_accepts_message_ids(broker: Broker) -> None:
     async with broker.runtime(debounced) as worker:
         for revision in (1, 2):
             payload = {"page": 7, "revision": revision}
-            await broker.publish("external:debounced", payload, message_id=str(revision), headers={"delay": 3600})
+            await broker.publish(
+                "external:debounced", payload, message_id=str(revision), headers={"actorjobs-delay": 3600}
+            )
             [run] = await wait_until_recorded(worker, revision)
             assert run.payload == payload
 
@@ -99,10 +102,56 @@ async def test_debounced_job_accepts_message_ids(broker: Broker) -> None:
 async def test_run_id_of_another_tenant_is_rejected(broker: Broker) -> None:
     run_id = str(uuid4())
     async with broker.runtime() as worker:
-        await broker.publish(ECHO, {"text": "a"}, headers={"run-id": run_id, "tenant": "acme"})
+        await broker.publish(ECHO, {"text": "a"}, headers={"actorjobs-run-id": run_id, "tenant": "acme"})
         await wait_until_recorded(worker, 1)
-        await broker.publish(ECHO, {"text": "a"}, headers={"run-id": run_id, "tenant": "globex"})
+        await broker.publish(ECHO, {"text": "a"}, headers={"actorjobs-run-id": run_id, "tenant": "globex"})
         assert "another job or tenant" in await broker.take_reason()
+
+
+@aj.job("external:store", queue="work")
+async def store(value: Any) -> None: ...
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("identity", ["run ID", "message ID", "both"])
+async def test_repeated_id_is_dropped_only_with_the_same_payload(broker: Broker, any_url: str, identity: str) -> None:
+    """The messages arrive together, so they share a group commit."""
+    run_id = str(uuid4())
+    headers = {} if identity == "message ID" else {"actorjobs-run-id": run_id}
+    bodies = [b'{"value": %s}' % value for value in (b"1", b"true", b"2")]
+    for body in bodies * 2:
+        await broker.publish(store.name, body, message_id=None if identity == "run ID" else run_id, headers=headers)
+    async with broker.runtime(store, store=any_url, queues={"work": 10}) as worker:
+        rejected = [await broker.take(broker.rejected) for _ in range(4)]
+        await until(lambda: notifier_of(worker).stats.external_jobs == {"recorded": 2, "rejected": 4})
+        [run] = await worker.runs.list()
+    assert {message.body for message in rejected} == set(bodies) - {json.dumps(run.payload).encode()}
+    assert all("different payload" in get_headers(message)["actorjobs-rejection-reason"] for message in rejected)
+
+
+@pytest.mark.parametrize("header", ["actorjobs-run-id", "actorjobs-idempotency-key"])
+async def test_duplicates_are_compared_as_they_are_stored(broker: Broker, header: str) -> None:
+    async def capitalize(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+        lines = [line | {"item": line["item"].upper()} for line in envelope.payload["lines"]]
+        return await call_next(envelope.model_copy(update={"payload": {"lines": lines}, "tenant": "acme"}))
+
+    headers = {header: str(uuid4())}
+    keys = aj.Keys(aj.Keys.generate())
+    async with broker.runtime(order, dispatch_middleware=[capitalize], encryption=keys) as worker:
+        for count in (1, 2):
+            await broker.publish(order.name, {"lines": [{"item": "tea" * 50_000}]}, headers=headers)
+            assert len(await wait_until_recorded(worker, count)) == 1
+        await broker.publish(order.name, {"lines": [{"item": "coffee"}]}, headers=headers)
+        assert "different payload" in await broker.take_reason()
+
+
+async def test_redelivery_from_a_producer_is_dropped_after_its_run_was_replaced(broker: Broker) -> None:
+    first, second = (debounced.options(delay=3600).envelope(page=7, revision=revision) for revision in (1, 2))
+    async with broker.runtime(debounced) as worker, broker.producer() as producer:
+        for count, envelope in enumerate((first, second, first), 1):
+            await producer.accept(envelope)
+            await wait_until_recorded(worker, count)
+        assert [run.payload for run in await worker.runs.list()] == [second.payload]
 
 
 async def test_policy_that_needs_the_database_rejects_nothing_during_an_outage(

@@ -28,13 +28,15 @@ INVALID_MESSAGES: list[tuple[str | None, bytes, str]] = [
 ]
 INVALID_HEADERS: dict[str, list[object]] = {
     "tenant": [True, [SECRET], 1.5, f"{SECRET}\n", bytearray(b"\xff")],
-    "delay": [SECRET, True, {"seconds": SECRET}, -1, "nan", "inf"],
-    "expires-in": [SECRET, [1], 0],
-    "run-at": [SECRET, 1_800_000_000, "2100-01-01T00:00:00"],
-    "published-at": [SECRET, 1_800_000_000],
-    "version": [SECRET, 1.5, 0],
-    "idempotency-key": [[SECRET], SECRET * 30],
-    "run-id": [SECRET, 7],
+    "actorjobs-delay": [SECRET, True, {"seconds": SECRET}, -1, "nan", "inf"],
+    "actorjobs-expires-in": [SECRET, [1], 0],
+    "actorjobs-run-at": [SECRET, 1_800_000_000, "2100-01-01T00:00:00"],
+    "actorjobs-published-at": [SECRET, 1_800_000_000],
+    "actorjobs-version": [SECRET, 1.5, 0],
+    "actorjobs-idempotency-key": [[SECRET], SECRET * 30],
+    "actorjobs-job": ["", "not a job name", [SECRET]],
+    "actorjobs-tenant": [SECRET],
+    "actorjobs-run-id": [SECRET, 7],
     "actorjobs-options": [SECRET, "[]", f'{{"script": "{SECRET}"}}', f'{{"timeout": "{SECRET}"}}'],
 }
 
@@ -51,7 +53,11 @@ class NanosecondTimestamp(Basic.Properties):
 async def test_invalid_message_is_kept_with_the_reason(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
     cases: list[tuple[str | None, bytes, dict[str, Any], str]] = [
         *((job, body, dict[str, Any](), reason) for job, body, reason in INVALID_MESSAGES),
-        *((ECHO, BODY, {name: value}, name) for name, values in INVALID_HEADERS.items() for value in values),
+        *(
+            (ECHO, BODY, {name: value}, name.removeprefix("actorjobs-"))
+            for name, values in INVALID_HEADERS.items()
+            for value in values
+        ),
     ]
     async with broker.runtime() as worker:
         for number, (job, body, headers, expected) in enumerate(cases):
@@ -61,9 +67,9 @@ async def test_invalid_message_is_kept_with_the_reason(broker: Broker, caplog: p
             assert (message.body, properties.message_type, properties.message_id) == (body, job, str(number))
             copied = get_headers(message)
             assert {name: copied[name] for name in headers} == headers
-            assert copied["original-queue"] == broker.work
-            assert expected in copied["rejection-reason"].replace("_", "-"), headers
-            assert SECRET not in copied["rejection-reason"]
+            assert copied["actorjobs-original-queue"] == broker.work
+            assert expected in copied["actorjobs-rejection-reason"].replace("_", "-"), headers
+            assert SECRET not in copied["actorjobs-rejection-reason"]
         await until(lambda: notifier_of(worker).stats.external_jobs == {"recorded": 0, "rejected": len(cases)})
         assert not await worker.runs.list()
     assert SECRET not in caplog.text
@@ -90,7 +96,11 @@ async def test_rejected_copy_neither_expires_nor_reaches_other_queues(broker: Br
     properties = message.header.properties
     assert (properties.expiration, properties.user_id, properties.delivery_mode) == (None, None, 2)
     headers = get_headers(message)
-    assert [headers[f"original-{name}"] for name in ("expiration", "user-id", "cc")] == ["3600000", user, [audit]]
+    assert [headers[f"actorjobs-original-{name}"] for name in ("expiration", "user-id", "cc")] == [
+        "3600000",
+        user,
+        [audit],
+    ]
     assert "CC" not in headers
     assert await broker.depth(audit) == 1
 
@@ -123,28 +133,48 @@ async def test_doctor_counts_rejected_messages(broker: Broker) -> None:
     assert f"3 messages in {broker.rejected}" in finding.message
 
 
-async def test_message_survives_while_the_rejected_queue_is_missing(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("actorjobs._brokers.rabbitmq.intake.RETRY_DELAY", 0.05)
+async def test_worker_redeclares_a_deleted_rejected_queue(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.notifier.REDECLARE_INTERVAL", 3600.0)
     async with broker.runtime() as worker:
         await notifier_of(worker)._publishing.wait_for_first_attempt()  # It declares the queue too.
         await broker.channel.queue_delete(broker.rejected)
         await broker.publish(None, BODY)
-        await until(lambda: "does not exist" in worker.health.get("job messages", ""))
-        await broker.publish(ECHO, {"text": "next"})
-        assert [run.result for run in await wait_until_finished(worker, 1)] == ["next"]
-    async with broker.runtime():
-        assert (await broker.take(broker.rejected)).body == BODY
+        await until(lambda: notifier_of(worker).stats.external_jobs["rejected"])
+        assert "type property" in await broker.take_reason()
 
 
-async def test_worker_redeclares_a_deleted_rejected_queue(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actorjobs._brokers.rabbitmq.intake.RETRY_DELAY", 0.05)
-    monkeypatch.setattr("actorjobs._brokers.rabbitmq.notifier.REDECLARE_INTERVAL", 1.0)
+async def replace_queue(broker: Broker, name: str, arguments: dict[str, Any]) -> None:
+    await broker.channel.queue_delete(name)
+    await broker.channel.queue_declare(name, durable=True, arguments=arguments)
+
+
+async def test_full_rejected_queue_does_not_stall_the_work_queue(broker: Broker) -> None:
+    await replace_queue(broker, broker.rejected, {"x-max-length": 0, "x-overflow": "reject-publish"})
+    await broker.publish(None, BODY)
+    await broker.publish(ECHO, {"text": "next"})
+    async with broker.runtime(queues={"work": 1}) as worker:
+        await until(lambda: notifier_of(worker).stats.external_jobs == {"recorded": 1, "rejected": 1})
+
+
+async def test_message_waits_if_its_queue_would_discard_it(broker: Broker) -> None:
+    await replace_queue(broker, broker.rejected, {"x-max-length": 0, "x-overflow": "reject-publish"})
+    await replace_queue(broker, broker.work, {})  # It has no dead-letter exchange.
+    await broker.publish(None, BODY)
     async with broker.runtime() as worker:
-        await notifier_of(worker)._publishing.wait_for_first_attempt()  # It declares the queue too.
-        await broker.channel.queue_delete(broker.rejected)
-        await broker.publish(None, BODY)
-        await until(lambda: notifier_of(worker).stats.external_jobs["rejected"] and not worker.health)
-        assert (await broker.take(broker.rejected)).body == BODY
+        await until(lambda: "is full" in worker.health.get("job messages", ""))
+    assert (await broker.take(broker.work)).body == BODY
+
+
+async def test_message_from_an_outdated_producer_is_rejected(broker: Broker) -> None:
+    """Its delay and its idempotency key would otherwise be ignored."""
+    async with broker.runtime():
+        await broker.publish(ECHO, BODY, headers={"actorjobs-options": "{}", "run-id": "1", "delay": "60"})
+        assert "Upgrade the producer" in await broker.take_reason()
+
+
+async def test_notification_from_another_release_is_not_rejected(broker: Broker) -> None:
+    await broker.publish("actorjobs.notification", b"1", headers={"job": ECHO, "run-id": "1", "attempt": 1})
+    await broker.publish(ECHO, {"text": "next"})
+    async with broker.runtime(queues={"work": 1}) as worker:
+        await wait_until_finished(worker, 1)
+    assert await broker.depth(broker.rejected) == 0

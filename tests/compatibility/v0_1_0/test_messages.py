@@ -1,4 +1,4 @@
-"""This release reads the job messages that a `Producer` of release 0.1.0 published."""
+"""This release reads the job messages of a 0.1.0 `Producer`, with the header names of 0.2.0."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MESSAGES = json.loads(Path(__file__).with_name("messages.json").read_text(encodi
 async def test_message_becomes_the_envelope_that_was_published(name: str, tmp_path: Path) -> None:
     message = MESSAGES[name]
     header = SimpleNamespace(properties=Basic.Properties(**message["properties"]))
-    delivery: Any = SimpleNamespace(header=header, body=message["body"].encode())
+    delivery: Any = SimpleNamespace(header=header, exchange="", routing_key="", body=message["body"].encode())
     received: list[dict[str, Any]] = []
 
     async def capture(envelope: aj.Envelope, call_next: Any) -> Any:

@@ -1,0 +1,117 @@
+"""Events from publishers that know nothing about actorjobs become runs."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from pydantic import RootModel
+
+import actorjobs as aj
+from tests.brokers.external.support import Broker, echo, get_headers, wait_until_finished, wait_until_recorded
+from tests.brokers.pools import notifier_of
+from tests.support.waiting import until
+
+BODY = b'{"text": "a"}'
+
+
+@aj.job("order.created", queue="work", aliases=["order.placed"])
+async def created(text: str) -> None: ...
+
+
+@aj.job("external:ping", queue="work")
+def ping() -> str:
+    return "pong"
+
+
+@aj.job("external:items", queue="work")
+async def items(payload: RootModel[list[int] | None]) -> str:
+    return repr(payload.root)
+
+
+async def test_foreign_headers_do_not_control_a_run(broker: Broker) -> None:
+    headers = {
+        "job": created.name,
+        "run_id": str(uuid4()),
+        "idempotency-key": "shared",
+        "version": "2.1",
+        "delay": 5000,
+        **dict.fromkeys(("run-at", "expires-in", "published-at", "options"), "soon"),
+        "tenant": "acme",
+    }
+    async with broker.runtime(created) as worker:
+        for text in "abc":
+            await broker.publish(echo.name, {"text": text}, headers=headers)
+        runs = await wait_until_finished(worker, 3)
+    assert {run.result: run.tenant for run in runs} == dict.fromkeys("abc", "acme")
+
+
+async def test_job_name_precedence(broker: Broker) -> None:
+    cases: list[tuple[dict[str, Any], str | None, str, str]] = [
+        ({"actorjobs-job": echo.name}, created.name, created.name, echo.name),
+        ({"actorjobs-job": "undeployed"}, created.name, created.name, "undeployed"),
+        ({"actorjobs-options": "{}"}, "undeployed", created.name, "undeployed"),
+        ({}, "external:old-echo", created.name, echo.name),
+        ({}, None, created.name, created.name),
+        ({}, "event", "order.placed", created.name),
+        ({}, "Shop.Events.OrderCreated, Shop", created.name, created.name),
+        ({}, "undeployed", "order.shipped", "undeployed"),
+    ]
+    async with broker.runtime(created) as worker:
+        for number, (headers, kind, routing_key, _) in enumerate(cases):
+            await broker.emit(routing_key, BODY, message_type=kind, message_id=str(number), headers=headers)
+        runs = await wait_until_recorded(worker, len(cases))
+    assert {run.idempotency_key: run.job for run in runs} == {str(n): case[-1] for n, case in enumerate(cases)}
+
+
+async def test_queue_name_is_not_a_routing_key(broker: Broker) -> None:
+    @aj.job(broker.work, queue="work")
+    async def namesake() -> None: ...
+
+    async with broker.runtime(namesake):
+        await broker.publish(None)
+        assert "got neither" in await broker.take_reason()
+
+
+async def test_restrictions_apply_to_a_job_that_a_routing_key_names(broker: Broker) -> None:
+    async with broker.runtime(created, queues={"work": aj.Queue(external_jobs=["event"])}):
+        await broker.emit(created.name, BODY, message_type="event")
+        assert "does not accept job 'order.created'" in await broker.take_reason()
+
+
+async def test_rejected_event_keeps_its_route_when_it_is_republished(broker: Broker) -> None:
+    await broker.emit(created.name, BODY)
+    for _ in range(2):
+        async with broker.runtime() as worker:
+            message = await broker.take(broker.rejected)
+            await until(lambda: notifier_of(worker).stats.external_jobs["rejected"])
+        headers = get_headers(message)
+        assert headers["actorjobs-original-exchange"] == broker.namespace
+        assert headers["actorjobs-original-routing-key"] == created.name
+        assert "names no registered job" in headers["actorjobs-rejection-reason"]
+        await broker.send(message.body, message.header.properties)
+    async with broker.runtime(created) as worker:
+        [run] = await wait_until_finished(worker, 1)
+    assert (run.job, run.state) == (created.name, aj.RunState.SUCCEEDED)
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+async def test_empty_list_and_null_mean_no_arguments(broker: Broker, is_deployed: bool) -> None:
+    async def publish() -> None:
+        for job in (ping, items, echo):
+            for body in (b" [ ] ", b"null"):
+                await broker.publish(job.name, body, message_id=body.hex())
+
+    async with broker.runtime(*((ping, items) if is_deployed else ())) as worker:
+        await publish()
+        await wait_until_recorded(worker, 6)
+    async with broker.runtime(ping, items) as worker:
+        await publish()  # These are duplicates.
+        runs = await wait_until_finished(worker, 6)
+    assert sorted(run.result or run.state.value for run in runs) == [
+        "None",
+        "[]",
+        *["dead_lettered"] * 2,
+        *["pong"] * 2,
+    ]
