@@ -69,17 +69,21 @@ def publisher(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
     name: str = request.param
     if name.endswith(".py"):
         return [sys.executable, str(EXAMPLES / name)]
-    node = shutil.which("node")
-    if node is None or shutil.which("npm") is None:
+    directory = install_node_example(EXAMPLES / "nodejs", tmp_path_factory.mktemp("nodejs"))
+    return [str(shutil.which("node")), str(directory / name)]
+
+
+def install_node_example(source: Path, directory: Path) -> Path:
+    """Copy an example to a directory, install its dependencies, and return the directory."""
+    if shutil.which("node") is None or shutil.which("npm") is None:
         skip_or_fail = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
         skip_or_fail("Requires Node.js and npm.")
-    directory = tmp_path_factory.mktemp("nodejs")
-    for file in (name, "package.json"):
-        shutil.copy(EXAMPLES / "nodejs" / file, directory)
+    for file in (*source.glob("*.js"), source / "package.json"):
+        shutil.copy(file, directory)
     subprocess.run(
         ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=directory, timeout=300, check=True
     )
-    return [str(node), str(directory / name)]
+    return directory
 
 
 async def test_a_job_published_twice_runs_once(worker: Worker, publisher: list[str]) -> None:

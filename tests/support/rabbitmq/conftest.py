@@ -83,7 +83,7 @@ async def proxy(vhost: str) -> AsyncGenerator[Proxy]:
 
 
 @contextmanager
-def _started(kind: Callable[[Path], P], directory: Path) -> Generator[P]:
+def started(kind: Callable[[Path], P], directory: Path) -> Generator[P]:
     """Start a private node or cluster, and remove it afterwards."""
     if not has_programs():
         _missing(NO_PROGRAMS)
@@ -97,7 +97,7 @@ def _started(kind: Callable[[Path], P], directory: Path) -> Generator[P]:
 
 @pytest.fixture(scope="module")
 def node_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with _started(Node, tmp_path_factory.mktemp("node")) as node:
+    with started(Node, tmp_path_factory.mktemp("node")) as node:
         yield node
 
 
@@ -111,7 +111,7 @@ async def node(node_of_module: Node) -> AsyncGenerator[Node]:
 
 @pytest.fixture(scope="module")
 def cluster_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with _started(Cluster, tmp_path_factory.mktemp("cluster")) as cluster:
+    with started(Cluster, tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
 
 

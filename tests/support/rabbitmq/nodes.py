@@ -161,8 +161,12 @@ class Node(PrivateServer):
         host: Host | None = None,
         password: str | None = None,
         certified: Pair | None = None,
+        plugins: Sequence[str] = (),
+        settings: str = "",
     ) -> None:
         """Configure the node. With `certified`, it also serves TLS with that certificate."""
+        self._plugins = plugins
+        self._settings = settings
         self.name = f"{name}@localhost"
         self.port = free_port()
         self.is_paused = False
@@ -300,8 +304,8 @@ class Node(PrivateServer):
         if config.exists():
             return False
         self._directory.mkdir(parents=True, exist_ok=True)
-        for name in ("advanced.config", "enabled_plugins"):
-            (self._directory / name).write_text("[].\n")
+        (self._directory / "advanced.config").write_text("[].\n")
+        (self._directory / "enabled_plugins").write_text(f"[{','.join(self._plugins)}].\n")
         config.touch(mode=0o600)
         config.write_text(
             f"default_user = {USER}\n"
@@ -312,6 +316,7 @@ class Node(PrivateServer):
             "vm_memory_high_watermark.relative = 0.4\n"
             "disk_free_limit.absolute = 10MB\n"
             "cluster_partition_handling = autoheal\n"
+            f"{self._settings}\n"
         )
         if self._certified is not None:
             with config.open("a") as file:
