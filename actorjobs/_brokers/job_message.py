@@ -26,6 +26,8 @@ _KNOWN_HEADERS: Final = re.compile(
     _PREFIX + "(job|run-id|attempt|version|idempotency-key|delay|expires-in|run-at|published-at|options"
     "|rejection-reason|original-.+)"
 )
+_PACKED_HEADERS: Final = re.compile(rb"\x06tenant|actorjobs[-_](?!original|rejection)", re.IGNORECASE)
+"""Our header names in AMQP 1.0's encoding, in which a string follows its length."""
 _OPTION_FIELDS: Final = frozenset(
     {
         "constructor_args",
@@ -142,6 +144,17 @@ class JobMessage:
             raise InvalidOption(
                 f"Expected headers with the prefix {_PREFIX}, got a message from a 0.1.0 Producer. "
                 "Upgrade the producer, and dispatch the job again."
+            )
+        # RabbitMQ 3.10 packs the application properties of an AMQP 1.0 message into one header.
+        packed = self.headers.get("x-amqp-1.0-app-properties")
+        if (
+            isinstance(packed, bytes | bytearray)
+            and _PACKED_HEADERS.search(packed)
+            and not any(name == "tenant" or _PACKED_HEADERS.match(name.encode()) for name in self.headers)
+        ):
+            raise InvalidOption(
+                "Expected RabbitMQ to convert the AMQP 1.0 application properties to headers, got them encoded. "
+                "Upgrade to RabbitMQ 4, or omit them and name the job with the routing key of a bound exchange."
             )
 
     def resolve_job(self, registered: Container[str]) -> str:

@@ -215,6 +215,8 @@ def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> B
     properties.delivery_mode = PERSISTENT
     properties.headers = {
         **{name: value for name, value in given.items() if name not in ("CC", "BCC")},
+        # The driver decodes a binary string as `bytes`, but encodes only `bytearray`.
+        **{name: bytearray(value) for name, value in given.items() if isinstance(value, bytes)},
         **{f"actorjobs-original-{name}": value for name, value in displaced.items() if value},
         "actorjobs-original-exchange": exchange,
         "actorjobs-original-routing-key": routing_key,

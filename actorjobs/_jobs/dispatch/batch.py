@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeGuard, TypeVar, overload
 
 from typing_extensions import Unpack
 
@@ -187,9 +187,9 @@ class Batch:
             PayloadInvalid: The payload does not match the job's type.
             InvalidOption: An option is invalid. Batches do not support `tx`.
         """
-        if isinstance(job, Chain):
+        if _is_chain(job):
             links = [self._adopt(envelope) for envelope in job._envelopes]
-            return cast("Chain[Any]", job)._build_handle(await self._accept_many(links), self._dispatcher)
+            return job._build_handle(await self._accept_many(links), self._dispatcher)
         request = self._request(job, *args, **kwargs)
         if not self._is_resumed:
             return await request.send(self._dispatcher)
@@ -198,12 +198,12 @@ class Batch:
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Add a run or a chain from a `def` handler or another thread. See `dispatch`."""
-        if isinstance(job, Chain):
+        if _is_chain(job):
             matches = self._match_sync([self._adopt(envelope) for envelope in job._envelopes])
             new = [match for match in matches if isinstance(match, Envelope)]
             dispatcher = find_dispatcher(job._envelopes[0].job)
             results = _merge(matches, dispatcher._accept_many_sync(new, None) if new else ())
-            return cast("Chain[Any]", job)._build_handle(results, dispatcher)
+            return job._build_handle(results, dispatcher)
         request = self._request(job, *args, **kwargs)
         [match] = self._match_sync([request.envelope])
         if isinstance(match, Accepted):
@@ -327,6 +327,10 @@ class Batch:
 
     def __repr__(self) -> str:
         return f"<batch {self.id}>"
+
+
+def _is_chain(job: object) -> TypeGuard[Chain[Any]]:
+    return isinstance(job, Chain)
 
 
 def _merge(matches: Sequence[Envelope | Accepted], accepted: Sequence[Accepted]) -> Sequence[Accepted]:

@@ -19,7 +19,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher, inherited_fields, tenant
 from actorjobs._jobs.envelope_validation import validate_envelope
-from actorjobs._jobs.middleware import DispatchNext
+from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
@@ -76,7 +76,7 @@ class JobRecorder:
 
     async def _dispatch_with_retries(self, envelope: Envelope, message: JobMessage) -> None:
         # As the innermost middleware, the check sees the envelope as it is stored.
-        middleware = (*self._middleware, partial(self._verify_duplicate, message))
+        middleware: list[DispatchMiddleware] = [*self._middleware, partial(self._verify_duplicate, message)]
         for number in range(1, MAX_TRIES + 1):
             try:
                 async with asyncio.timeout(RECORD_TIMEOUT):
