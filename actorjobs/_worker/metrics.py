@@ -127,7 +127,8 @@ class RuntimeMetrics(Subscriber):
             self._sample()
             due = loop.time() + POLL_INTERVAL
             await asyncio.sleep(POLL_INTERVAL)
-            self._meters.record(metrics.LOOP_LAG, max(loop.time() - due, 0.0))
+            if self._worker() is not None:  # A client can be frozen between requests, as on AWS Lambda.
+                self._meters.record(metrics.LOOP_LAG, max(loop.time() - due, 0.0))
 
     def _sample(self) -> None:
         self._export_counters()
@@ -161,13 +162,15 @@ class RuntimeMetrics(Subscriber):
         failing: dict[Values, float] = (
             {} if worker is None else {(component,): 1.0 for component in worker.status.health}
         )
+        # OTLP does not mark a missing series as stale, so a component that has recovered must report 0.
+        components = [*self._reading.get(metrics.WORKER_ERRORS, ()), *((task.name,) for task in self._periodics())]
         slots: dict[Values, float] = {(pool.queue, "busy"): pool.busy for pool in pools}
         slots |= {(pool.queue, "settling"): pool.settling for pool in pools}
         return {
             metrics.SLOTS: slots,
             metrics.SLOTS_LIMIT: {(pool.queue,): pool.concurrency for pool in pools},
             metrics.MAILBOX_SIZE: {(pool.queue,): pool.mailbox for pool in pools},
-            metrics.WORKER_ERRORS: {(periodic.name,): 0.0 for periodic in self._periodics()} | failing,
+            metrics.WORKER_ERRORS: dict.fromkeys(components, 0.0) | failing,
             metrics.SWEEP_DURATION: {
                 (periodic.name,): periodic.last_seconds
                 for periodic in self._periodics()

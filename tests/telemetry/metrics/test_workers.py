@@ -15,6 +15,7 @@ import actorjobs as aj
 from actorjobs._store.records import Backlog, WorkerInfo
 from actorjobs._worker import metrics as worker_metrics
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
+from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs.telemetry._metrics.catalog import METRICS, QUEUE_DEPTH, RETRIES
 from actorjobs.telemetry._metrics.instruments import MAX_SERIES, get_meters
 from tests.brokers.topologies import forget
@@ -250,6 +251,28 @@ async def test_blocked_loop_shows_as_lag(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.total("actorjobs.worker.loop.lag") >= 3)
         await (await blocking.dispatch(Work())).result(timeout=60)
         await measured.until(lambda: measured.points("actorjobs.worker.loop.lag")[0].max > 1.0)
+
+
+async def test_client_records_no_loop_lag(make_runtime: MakeRuntime) -> None:
+    client = Measured()
+    worker = Measured()
+    async with make_runtime(client).client(), make_runtime(worker):
+        await worker.until(lambda: worker.total("actorjobs.worker.loop.lag") >= 2)
+        assert not client.points("actorjobs.worker.loop.lag")
+
+
+async def test_recovered_component_reports_zero(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_state() -> float | None:
+        return measured.values("actorjobs.worker.errors", "actorjobs.worker.component").get("heartbeat")
+
+    health = {"heartbeat": "The store is unavailable."}
+    monkeypatch.setattr(WorkerStatus, "health", property(lambda _: dict(health)))
+    measured = Measured()
+    async with make_runtime(measured):
+        await measured.until(lambda: read_state() == 1)
+        health.clear()
+        await measured.until(lambda: read_state() != 1)
+        assert read_state() == 0
 
 
 async def test_dropped_observations_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
