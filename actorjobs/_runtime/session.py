@@ -64,6 +64,7 @@ from actorjobs._worker.results import Results
 from actorjobs._worker.scheduler import Scheduler
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.telemetry._metrics.baseline import export_baseline
 from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
 from actorjobs.telemetry._tracing.tracer import open_tracing
 
@@ -355,6 +356,8 @@ class RuntimeSession(Client):
             logger.error("Skipping %s: %s", name, reason)
         services = self.services
         await self.store.workers.save_scripts()
+        if self._metering is not None:
+            await export_baseline(self._options.meter_provider)
         isolated_runner = self._new_isolated_runner(queues)
         actors: dict[str, Callable[[], Actor]] = {name: queue.actor for name, queue in queues.items() if queue.actor}
         for name, queue in queues.items():

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
+import secrets
 import socket
 import threading
 import time
@@ -20,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from opentelemetry import metrics, trace
 
 from actorjobs.telemetry import _conventions as names
+from actorjobs.telemetry._metrics.baseline import register_flushes
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.metrics.export import MetricReader
@@ -33,6 +36,9 @@ FLUSH_SECONDS: Final = 5.0
 """The time that an exiting process waits for spans and metrics to be exported."""
 
 _PROTOCOLS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
+
+_INSTANCE_SUFFIX: Final = secrets.token_hex(4)
+"""A random part of the instance ID, because containers can share a hostname and a PID."""
 
 MISSING_SDK: Final = "OTEL_* variables enable telemetry, but %s is not installed. Install actorjobs[otel]."
 
@@ -111,6 +117,17 @@ def configure_child(service_name: str) -> Telemetry:
     return _set_up(lambda: _set_up_traces(service_name))
 
 
+def append_pid_to_instance_id() -> None:
+    """Make a `service.instance.id` that was inherited from a supervisor unique.
+
+    Processes that share an ID would overwrite each other's series.
+    """
+    attributes = os.environ.get("OTEL_RESOURCE_ATTRIBUTES")
+    if attributes:
+        pattern = r"(^|,)\s*service\.instance\.id\s*=[^,]*[^,\s]"
+        os.environ["OTEL_RESOURCE_ATTRIBUTES"] = re.sub(pattern, rf"\g<0>:{os.getpid()}", attributes)
+
+
 def current_service_name() -> str | None:
     """Return the service name if this module has configured tracing, or `None`."""
     return _service_name
@@ -170,6 +187,7 @@ def _set_up_metrics(service_name: str, readers: Sequence[MetricReader]) -> list[
     resource = _create_resource(service_name)
     provider = MeterProvider(resource=resource, metric_readers=[*readers, *periodic], shutdown_on_exit=False)
     metrics.set_meter_provider(provider)
+    register_flushes(provider, [reader.force_flush for reader in periodic])
     return [provider.shutdown]
 
 
@@ -217,7 +235,7 @@ def _create_resource(service_name: str) -> Resource:
 
     defaults = {
         names.SERVICE_NAME: service_name,
-        names.SERVICE_INSTANCE_ID: f"{socket.gethostname()}:{os.getpid()}",
+        names.SERVICE_INSTANCE_ID: f"{socket.gethostname()}:{os.getpid()}:{_INSTANCE_SUFFIX}",
     }
     from_environment = OTELResourceDetector().detect().attributes
     return Resource.create({name: value for name, value in defaults.items() if name not in from_environment})

@@ -47,6 +47,7 @@ def fail(*args: object, **kwargs: object) -> NoReturn:
         (trace.Tracer, "start_span"),
         *((trace.Span, name) for name in ("get_span_context", "is_recording", "set_attributes", "set_status", "end")),
         (metrics.MeterProvider, "get_meter"),
+        (metrics.MeterProvider, "force_flush"),
         (metrics.Meter, "create_observable_gauge"),
         (metrics.Histogram, "record"),
     ],
@@ -59,6 +60,7 @@ async def test_failing_provider_does_not_affect_runs(
     method: str,
 ) -> None:
     monkeypatch.setattr(owner, method, fail)
+    monkeypatch.delitem(sys.modules, "opentelemetry.exporter.prometheus", raising=False)  # It prevents the flush.
     monkeypatch.setattr(caplog.handler, "filters", [AttemptFilter()])
     tracers = trace.TracerProvider(shutdown_on_exit=False)
     meters = metrics.MeterProvider(shutdown_on_exit=False)

@@ -176,3 +176,9 @@ def test_unknown_exporter_logs_one_line() -> None:
         line == "Failed to create exporter 'zipkin9' for traces: ValueError: No exporter with this name is installed."
     )
     assert is_sdk(report) == (False, False)
+
+
+@pytest.mark.long
+def test_containers_with_the_same_hostname_and_pid_have_distinct_instance_ids() -> None:
+    reports = [run_configure("import os; os.getpid = lambda: 1", **ENDPOINT) for _ in range(2)]
+    assert len({report["resource"]["service.instance.id"] for report in reports}) == 2

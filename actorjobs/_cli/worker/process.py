@@ -34,7 +34,7 @@ from actorjobs._worker.lease import Lease
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry._tracing.tracer import FAILURES
-from actorjobs.telemetry.setup import Telemetry, configure, is_disabled
+from actorjobs.telemetry.setup import Telemetry, append_pid_to_instance_id, configure, is_disabled
 
 if TYPE_CHECKING or platform.CAN_FORK:
     from actorjobs._isolation.parent.fork_server import prefork  # type: ignore[attr-defined, unused-ignore]
@@ -114,6 +114,8 @@ def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotif
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
     if server is not None and is_disabled():
         logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
+    if parent_pipe is not None:
+        append_pid_to_instance_id()
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
         status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))

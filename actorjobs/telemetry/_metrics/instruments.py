@@ -18,6 +18,7 @@ from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observa
 
 from actorjobs._support.version import installed_version
 from actorjobs.telemetry._conventions import SCHEMA_URL, SCOPE
+from actorjobs.telemetry._metrics.baseline import BaselineExport
 from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric
 
 __all__ = ["MeterProvider", "Meters", "Reading", "Values", "get_meters"]
@@ -103,7 +104,8 @@ class Meters:
         self._counts: dict[Metric, _Counter] = {}
         self._durations: dict[Metric, _Histogram] = {}
         self._sources: list[Callable[[], Reading]] = []
-        for metric in METRICS:
+        # The SDK reads instruments in this order, so it has read every counter when it reaches a gauge.
+        for metric in sorted(METRICS, key=lambda metric: metric.kind is not InstrumentKind.COUNTER):
             self._create_instrument(meter, metric)
 
     def _create_instrument(self, meter: Meter, metric: Metric) -> None:
@@ -144,6 +146,10 @@ class Meters:
         series = _Series(metric)
 
         def read(_options: CallbackOptions) -> Iterable[Observation]:
+            thread = threading.current_thread()
+            if isinstance(thread, BaselineExport):
+                thread.mark_collected()
+                return []  # A worker that is still connecting would report the broker as disconnected.
             merged: dict[Values, float] = {}
             for source in tuple(self._sources):
                 for values, number in source().get(metric, {}).items():
