@@ -18,6 +18,8 @@ x-application: &application
     OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
     OTEL_EXPORTER_OTLP_PROTOCOL: http/protobuf
     OTEL_METRICS_EXPORTER: none
+    # The default of one OTLP export per minute is too sparse for the dashboards' rate queries.
+    OTEL_METRIC_EXPORT_INTERVAL: "15000"
   volumes:
     - ../examples:/app:ro
   read_only: true

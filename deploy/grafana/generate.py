@@ -43,8 +43,8 @@ VARIABLES = {QUEUE_NAME: "$queue", MESSAGING_DESTINATION_NAME: "(.*:q[.])?($queu
 
 On RabbitMQ, a destination has the form `aj.v2:<namespace>:q.<queue>`.
 """
-INSTANCE = "instance"
-"""The Prometheus label that identifies the scraped process."""
+INSTANCE = ("instance", "service_instance_id")
+"""The labels that identify a process. Some OTLP receivers set only the second."""
 
 Matchers = Mapping[str, str]
 """Label matchers by attribute, such as `="ready"`."""
@@ -78,6 +78,12 @@ def rate(metric: Metric, *by: str, where: Matchers | None = None) -> str:
     return f"sum{_by(metric, *by)} (rate({series(metric, where, suffix=suffix)}[$__rate_interval]))"
 
 
+def hourly_total(metric: Metric) -> str:
+    """Query a counter's increase in the last hour, counting new series from 0."""
+    window = f"{series(metric)}[1h]"
+    return f"sum ((max_over_time({window}) unless last_over_time({window} offset 1h)) or increase({window}))"
+
+
 def quantile(fraction: float, metric: Metric, *by: str, where: Matchers | None = None) -> str:
     """Query a quantile of a histogram."""
     buckets = f"rate({series(metric, where, suffix='_bucket')}[$__rate_interval])"
@@ -90,7 +96,7 @@ def _by(metric: Metric, *names: str) -> str:
 
 
 def _check(metric: Metric, *names: str) -> None:
-    unknown = set(names) - {*metric.attributes, INSTANCE, "le"}
+    unknown = set(names) - {*metric.attributes, *INSTANCE, "le"}
     if unknown:
         raise ValueError(f"{metric.name} has no {', '.join(sorted(unknown))} attribute.")
 
@@ -177,13 +183,13 @@ OVERVIEW = [
     stat(
         "Dead letters, last hour",
         "Runs dead-lettered in the last hour",
-        f"sum (increase({series(catalog.DEAD_LETTERS)}[1h]))",
+        hourly_total(catalog.DEAD_LETTERS),
         threshold=1,
     ),
     stat(
         "Processes",
         "Worker processes that report metrics",
-        f"count(count by (instance) ({series(catalog.SLOTS_LIMIT)}))",
+        f"count({current(catalog.SLOTS_LIMIT, *INSTANCE, aggregate='count')})",
     ),
     graph(
         "Finished runs",
@@ -294,12 +300,14 @@ WORKERS = [
         "Slot utilization by process",
         "A process that is much less busy than the others may be unhealthy",
         (
-            f"{current(catalog.SLOTS, INSTANCE, where=BUSY)} / {current(catalog.SLOTS_LIMIT, INSTANCE)}",
-            legend(INSTANCE),
+            f"{current(catalog.SLOTS, *INSTANCE, where=BUSY)} / {current(catalog.SLOTS_LIMIT, *INSTANCE)}",
+            legend(*INSTANCE),
         ),
         unit="percentunit",
     ),
-    graph("Started attempts", "Attempts started per second, by process", rates(catalog.CONSUMED, INSTANCE), unit="ops"),
+    graph(
+        "Started attempts", "Attempts started per second, by process", rates(catalog.CONSUMED, *INSTANCE), unit="ops"
+    ),
     graph(
         "Attempt duration",
         "Processing time, by queue",
@@ -309,7 +317,7 @@ WORKERS = [
     graph(
         "Event loop lag",
         "How late callbacks run. Move CPU-bound handlers to a thread or a process.",
-        *quantiles(catalog.LOOP_LAG, INSTANCE),
+        *quantiles(catalog.LOOP_LAG, *INSTANCE),
         unit="s",
         threshold=1,
     ),

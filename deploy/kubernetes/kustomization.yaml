@@ -12,3 +12,5 @@ configMapGenerator:
     literals:
       - ACTORJOBS_APP=shop.jobs:runtime
       - APP=shop.web:app
+      # The default of one OTLP export per minute is too sparse for the dashboards' rate queries.
+      - OTEL_METRIC_EXPORT_INTERVAL=15000

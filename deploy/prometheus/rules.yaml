@@ -1,6 +1,8 @@
 # Alerting rules for the metrics in docs/production/metrics.md. To test them: promtool test rules rules_test.yaml
 #
 # One worker reports queue_depth and queue_oldest_age for the whole fleet, so aggregate them with max, never sum.
+# The bound of the 10-second bucket is 10.0 in a scrape and 10 over OTLP, so the rules match both.
+# A process is identified by instance, or by service_instance_id in OTLP receivers such as VictoriaMetrics.
 groups:
   - name: actorjobs
     rules:
@@ -12,19 +14,19 @@ groups:
             sum by (actorjobs_queue_name, le) (rate(actorjobs_queue_wait_duration_seconds_bucket[5m])))
       - record: actorjobs:queue_wait:over_10s_5m
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le="10.0"}[5m]))
+          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[5m]))
             / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[5m]))
       - record: actorjobs:queue_wait:over_10s_30m
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le="10.0"}[30m]))
+          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[30m]))
             / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[30m]))
       - record: actorjobs:queue_wait:over_10s_1h
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le="10.0"}[1h]))
+          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[1h]))
             / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[1h]))
       - record: actorjobs:queue_wait:over_10s_6h
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le="10.0"}[6h]))
+          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[6h]))
             / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[6h]))
       - record: actorjobs:slots_busy:ratio
         expr: >-
@@ -70,8 +72,14 @@ groups:
         annotations:
           summary: A schedule is overdue by {{ $value | humanizeDuration }}
           action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
+      # increase() ignores the first sample of a series, which is above 0 if a run fails before the first scrape. The
+      # alerts on single events therefore count the full value of a series that had no samples in the preceding hour.
       - alert: ActorjobsDeadLetters
-        expr: sum by (actorjobs_queue_name, actorjobs_job_name) (increase(actorjobs_dead_letters_total[15m])) > 0
+        expr: >-
+          sum by (actorjobs_queue_name, actorjobs_job_name) (
+            (max_over_time(actorjobs_dead_letters_total[15m])
+              unless last_over_time(actorjobs_dead_letters_total[1h] offset 15m))
+            or increase(actorjobs_dead_letters_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: Runs of {{ $labels.actorjobs_job_name }} were dead-lettered
@@ -87,44 +95,54 @@ groups:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.actorjobs_job_name }} runs are being dead-lettered"
           action: A service that the job depends on is probably down. Pause the queue until it recovers.
       - alert: ActorjobsLeasesLost
-        expr: sum by (actorjobs_queue_name, actorjobs_job_name) (increase(actorjobs_leases_lost_total[15m])) > 0
+        expr: >-
+          sum by (actorjobs_queue_name, actorjobs_job_name) (
+            (max_over_time(actorjobs_leases_lost_total[15m])
+              unless last_over_time(actorjobs_leases_lost_total[1h] offset 15m))
+            or increase(actorjobs_leases_lost_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: Workers died while running {{ $labels.actorjobs_job_name }}
           action: Check for workers that ran out of memory, and for hosts that went down.
       - alert: ActorjobsStaleSettles
-        expr: sum (increase(actorjobs_settles_stale_total[15m])) > 0
+        expr: >-
+          sum (
+            (max_over_time(actorjobs_settles_stale_total[15m])
+              unless last_over_time(actorjobs_settles_stale_total[1h] offset 15m))
+            or increase(actorjobs_settles_stale_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: Attempts finished after another worker had taken over their runs
           action: The work was done twice. Check for stalled workers and for an unresponsive store.
       - alert: ActorjobsLoopBlocked
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(actorjobs_worker_loop_lag_seconds_bucket[5m]))) > 0.5
+        expr: >-
+          histogram_quantile(0.99,
+            sum by (instance, service_instance_id, le) (rate(actorjobs_worker_loop_lag_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: The event loop of {{ $labels.instance }} lags by more than 0.5 s
+          summary: The event loop of {{ or $labels.instance $labels.service_instance_id }} lags by more than 0.5 s
           action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
       - alert: ActorjobsBrokerBlocked
-        expr: max by (instance) (actorjobs_broker_blocked) > 0
+        expr: max by (instance, service_instance_id) (actorjobs_broker_blocked) > 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: RabbitMQ is low on memory or disk space and is blocking {{ $labels.instance }}
+          summary: RabbitMQ is low on memory or disk space and is blocking {{ or $labels.instance $labels.service_instance_id }}
           action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
       - alert: ActorjobsBrokerDisconnected
-        expr: min by (instance) (actorjobs_broker_connected) < 1
+        expr: min by (instance, service_instance_id) (actorjobs_broker_connected) < 1
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} has no connection to RabbitMQ"
+          summary: "{{ or $labels.instance $labels.service_instance_id }} has no connection to RabbitMQ"
           action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
       - alert: ActorjobsComponentFailing
-        expr: max by (instance, actorjobs_worker_component) (actorjobs_worker_errors) > 0
+        expr: max by (instance, service_instance_id, actorjobs_worker_component) (actorjobs_worker_errors) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ $labels.instance }}"
+          summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ or $labels.instance $labels.service_instance_id }}"
           action: Check the worker's log and run `actorjobs doctor`. The component recovers once the cause is fixed.
       - alert: ActorjobsMetricsAbsent
         expr: count (actorjobs_worker_slots_limit) > 0 unless count (actorjobs_queue_depth) > 0

@@ -157,6 +157,56 @@ tests:
               summary: Attempts finished after another worker had taken over their runs
               action: The work was done twice. Check for stalled workers and for an unresponsive store.
 
+  - name: counters whose first sample is above 0 raise alerts, which later resolve
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_dead_letters_total{instance="a"}', values: _x5 500x40 }
+      - { series: 'actorjobs_leases_lost_total{instance="a"}', values: _x5 500x40 }
+      - { series: 'actorjobs_settles_stale_total{instance="a"}', values: _x5 500x40 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"})
+        eval_time: 5m
+        exp_samples: [{ labels: "{}", value: 3 }]
+      - expr: count(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"})
+        eval_time: 21m
+        exp_samples: []
+
+  - name: a worker that exits after one sample raises alerts for the whole window
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_dead_letters_total{instance="a"}', values: _x5 1 stale }
+      - { series: 'actorjobs_leases_lost_total{instance="a"}', values: _x5 1 stale }
+      - { series: 'actorjobs_settles_stale_total{instance="a"}', values: _x5 1 stale }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"})
+        eval_time: 19m
+        exp_samples: [{ labels: "{}", value: 3 }]
+
+  - name: an increase in an old series raises alerts
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_dead_letters_total{instance="a"}', values: 7x30 8x10 }
+      - { series: 'actorjobs_leases_lost_total{instance="a"}', values: 7x30 8x10 }
+      - { series: 'actorjobs_settles_stale_total{instance="a"}', values: 7x30 8x10 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"})
+        eval_time: 32m
+        exp_samples: [{ labels: "{}", value: 3 }]
+
+  - name: a gap in the samples does not raise alerts for old events
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_dead_letters_total{instance="a"}', values: 7x30 stale _x30 7x40 }
+      - { series: 'actorjobs_leases_lost_total{instance="a"}', values: 7x30 stale _x30 7x40 }
+      - { series: 'actorjobs_settles_stale_total{instance="a"}', values: 7x30 stale _x30 7x40 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname=~"Actorjobs(DeadLetters|LeasesLost|StaleSettles)"}[80m])
+        eval_time: 100m
+        exp_samples: []
+
   - name: only the blocked event loop raises an alert
     interval: 1m
     input_series:
@@ -181,7 +231,7 @@ tests:
       - { series: 'actorjobs_broker_connected{instance="a"}', values: 1x5 0x20 }
       - { series: 'actorjobs_broker_connected{instance="b"}', values: 1x25 }
       - { series: 'actorjobs_broker_blocked{instance="a"}', values: 0x25 }
-      - { series: 'actorjobs_broker_blocked{instance="b"}', values: 0x5 1x20 }
+      - { series: 'actorjobs_broker_blocked{service_instance_id="b"}', values: 0x5 1x20 }
     alert_rule_test:
       - { eval_time: 5m, alertname: ActorjobsBrokerDisconnected, exp_alerts: [] }
       - { eval_time: 5m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
@@ -195,7 +245,7 @@ tests:
       - eval_time: 10m
         alertname: ActorjobsBrokerBlocked
         exp_alerts:
-          - exp_labels: { severity: page, instance: b }
+          - exp_labels: { severity: page, service_instance_id: b }
             exp_annotations:
               summary: RabbitMQ is low on memory or disk space and is blocking b
               action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
@@ -262,6 +312,16 @@ tests:
               action: Give the queue more slots. At this rate, the monthly error budget runs out in five days.
       - { eval_time: 7h, alertname: ActorjobsQueueLatencyFastBurn, exp_alerts: [] }
       - { eval_time: 9h, alertname: ActorjobsQueueLatencySlowBurn, exp_alerts: [] }
+
+  - name: the latency rules accept the bucket bound as an OTLP receiver writes it
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_wait_duration_seconds_bucket{actorjobs_queue_name="emails", le="10"}', values: 0+80x30 }
+      - { series: 'actorjobs_queue_wait_duration_seconds_count{actorjobs_queue_name="emails"}', values: 0+100x30 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"ActorjobsQueueLatency.+", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: "{}", value: 2 }]
 
   - name: losing all workers pages
     interval: 1m

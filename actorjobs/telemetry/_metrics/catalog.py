@@ -5,6 +5,9 @@ catalog or checked against it.
 
 Attributes have low cardinality. They hold queues, jobs and error types, but never IDs
 or workers. A tenant appears only if the application lists it in `metric_tenants`.
+
+Units are `s` or an annotation in braces. A gauge with the unit `1` would get the suffix
+`_ratio` from an OTLP receiver, but not from the scrape endpoint.
 """
 
 from __future__ import annotations
@@ -202,10 +205,10 @@ SLOTS = _sum(
 )
 SLOTS_LIMIT = _sum("actorjobs.worker.slots.limit", "{slot}", "Maximum number of concurrent runs in the pool", *_QUEUE)
 MAILBOX_SIZE = _sum("actorjobs.actor.mailbox.size", "{run}", "Number of claimed runs waiting for an actor", *_QUEUE)
-LOOP_LAG = _histogram("actorjobs.worker.loop.lag", "Event loop lag, sampled every second")
+LOOP_LAG = _histogram("actorjobs.worker.loop.lag", "Event loop lag of a worker, sampled every second")
 WORKER_ERRORS = _gauge(
     "actorjobs.worker.errors",
-    "1",
+    "{state}",
     "1 if a worker component (heartbeat, queue or maintenance task) is failing, otherwise 0. See the worker's log",
     WORKER_COMPONENT,
 )
@@ -222,10 +225,10 @@ SWEEP_DURATION = _gauge(
 OBSERVATIONS_DROPPED = _counter(
     "actorjobs.observations.dropped", "{observation}", "Number of observations dropped because an observer was too slow"
 )
-BROKER_CONNECTED = _gauge("actorjobs.broker.connected", "1", "1 if connected to the broker, otherwise 0")
+BROKER_CONNECTED = _gauge("actorjobs.broker.connected", "{state}", "1 if connected to the broker, otherwise 0")
 BROKER_BLOCKED = _gauge(
     "actorjobs.broker.blocked",
-    "1",
+    "{state}",
     "1 if the broker is blocking publishers because it is low on memory or disk space, otherwise 0",
 )
 BROKER_NOTIFICATIONS = _counter(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +10,7 @@ import promql_parser
 
 from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric, label
 
-BUILTIN_LABELS = {"instance", "job", "le"}
+BUILTIN_LABELS = {"instance", "service_instance_id", "le"}
 OVERFLOW = "otel_metric_overflow"
 """The label of the series in which the SDK merges values over its cardinality limit."""
 
@@ -58,7 +59,11 @@ def check(expression: str, recorded: frozenset[str] = frozenset()) -> None:
         requested = {matcher.name for matcher in selector.matchers.matchers}
         assert requested <= available, f"{selector.name} has no {requested - available}: {expression}"
         labels |= available
-    assert groupings(expression) <= labels, f"unknown labels in {expression}"
+        for bound in (matcher.value for matcher in selector.matchers.matchers if matcher.name == "le"):
+            assert not re.fullmatch(r"\d+(\.0)?", bound), f"le is 1.0 in a scrape, but 1 over OTLP: {expression}"
+    grouped = groupings(expression)
+    assert grouped <= labels, f"unknown labels in {expression}"
+    assert ("instance" in grouped) == ("service_instance_id" in grouped), f"merges processes on one path: {expression}"
 
 
 def _nodes(node: Any) -> Iterator[Any]:
