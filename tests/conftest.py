@@ -43,7 +43,13 @@ from tests.store.databases import (  # noqa: E402
     migrated_file,
     share_compiled_statements,
 )
-from tests.telemetry.support.prometheus import NO_PROMETHEUS, Programs, find_programs  # noqa: E402
+from tests.telemetry.support.prometheus import (  # noqa: E402
+    NO_PROMETHEUS,
+    NO_VICTORIAMETRICS,
+    VICTORIAMETRICS,
+    Programs,
+    find_programs,
+)
 
 MakeRuntime = Callable[..., aj.Runtime]
 
@@ -65,6 +71,7 @@ ALWAYS_LONG = {
     "prometheus_programs",
     "pgbouncer_command",
     "seaweedfs_program",
+    "victoriametrics",
 }
 """Servers and executables that the servers tier does not provide."""
 ONLY_CORE = {"mariadb"}
@@ -90,6 +97,7 @@ TIME_BUDGETS = (
     "actorjobs._worker.idle.BUSY_SECONDS",
     "actorjobs._worker.observers.CALL_TIMEOUT",
     "actorjobs._worker.observers.CLOSE_SECONDS",
+    "actorjobs.telemetry._metrics.baseline.COLLECT_TIMEOUT",
 )
 """Real durations after which the package cuts work short or logs a warning."""
 
@@ -237,6 +245,8 @@ def _find_missing_servers() -> dict[str, str]:
         missing["seaweedfs_program"] = NO_SEAWEEDFS
     if not PGBOUNCER.exists():
         missing["pgbouncer_command"] = NO_PGBOUNCER
+    if not VICTORIAMETRICS.exists():
+        missing["victoriametrics"] = NO_VICTORIAMETRICS
     return missing
 
 

@@ -1,148 +1,20 @@
-"""Every dashboard panel has data when Prometheus scrapes real worker processes."""
+"""The scrape endpoint, and the names of metrics in Prometheus."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-import math
-import os
 import re
-import signal
 import socket
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from uuid import uuid4
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 
-from actorjobs import Producer
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import get_meters
-from tests.brokers.topologies import forget
 from tests.support.ports import free_port
-from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expand_variables, expressions
 from tests.telemetry.support import promql
-from tests.telemetry.support.fleet import report
-from tests.telemetry.support.prometheus import Programs, Prometheus, fetch, running_prometheus
-
-ROOT = Path(__file__).parents[3]
-THIRD_PARTY_PREFIXES = ("python_", "process_", "target_info")
-UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
-"""Counters that stay at 0, because nothing in this test triggers them."""
-
-
-class Fleet:
-    """Two worker processes on PostgreSQL and RabbitMQ, kept busy by a job that dispatches others."""
-
-    def __init__(self, environment: dict[str, str], ports: list[int]) -> None:
-        self._environment = environment
-        self.ports = ports
-
-    def run(self, *arguments: str) -> None:
-        completed = subprocess.run(
-            self._command(*arguments), env=self._environment, capture_output=True, text=True, cwd=ROOT
-        )
-        assert completed.returncode == 0, completed.stderr
-
-    def start(self, log: Path) -> subprocess.Popen[bytes]:
-        options = ("--processes", str(len(self.ports)), "--metrics-port", str(self.ports[0]))
-        with log.open("w") as output:
-            command = self._command("worker", "tests.telemetry.support.fleet:runtime", *options)
-            return subprocess.Popen(command, env=self._environment, stdout=output, stderr=output, cwd=ROOT)
-
-    def _command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "actorjobs", *arguments]
-
-
-@pytest.fixture
-def fleet(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> Iterator[Fleet]:
-    namespace = f"metrics-{uuid4().hex[:12]}"
-    environment = {k: v for k, v in os.environ.items() if not k.startswith(("ACTORJOBS_", "OTEL_"))}
-    environment |= {"ACTORJOBS_STORE_URL": postgres_url, "ACTORJOBS_BROKER_URL": rabbitmq_server}
-    environment["ACTORJOBS_NAMESPACE"] = namespace
-    fleet = Fleet(environment, two_free_ports())
-    fleet.run("dispatch", "fleet:feed", json.dumps({"n": 0}), "--app", "tests.telemetry.support.fleet:runtime")
-    fleet.run("topology", "apply", "--app", "tests.telemetry.support.fleet:runtime")
-    asyncio.run(publish_job(rabbitmq_server, namespace))
-    process = fleet.start(tmp_path / "workers.log")
-    try:
-        yield fleet
-    finally:
-        process.send_signal(signal.SIGTERM)
-        process.wait(60)
-        asyncio.run(forget(rabbitmq_server, namespace, ("emails", "reports")))
-
-
-async def publish_job(broker: str, namespace: str) -> None:
-    async with Producer(broker, namespace=namespace) as producer:
-        await producer.accept(report.envelope(0))
-
-
-def two_free_ports() -> list[int]:
-    while True:
-        first = free_port()
-        with socket.socket() as probe:
-            if first < 65535 and probe.connect_ex(("127.0.0.1", first + 1)) != 0:
-                return [first, first + 1]
-
-
-def has_data(prometheus: Prometheus, expression: str) -> bool:
-    """Return whether the expression has a finite sample."""
-    values = [float(sample["value"][1]) for sample in prometheus.query(expand_variables(expression))]
-    return any(math.isfinite(value) for value in values)
-
-
-def wait_for(condition: Callable[[], bool], timeout: float) -> bool:
-    deadline = time.monotonic() + timeout
-    while not (satisfied := condition()) and time.monotonic() < deadline:
-        time.sleep(0.5)
-    return satisfied
-
-
-def reports_queue_depth(port: int) -> bool:
-    try:
-        return "actorjobs_queue_depth" in fetch(f"http://127.0.0.1:{port}/metrics")
-    except OSError:
-        return False
-
-
-@pytest.mark.long
-@pytest.mark.system
-def test_every_panel_has_data(fleet: Fleet, prometheus_programs: Programs, tmp_path: Path) -> None:
-    with running_prometheus(prometheus_programs, tmp_path, fleet.ports, RULES) as prometheus:
-        empty = {(name, expression) for name in NAMES for expression in expressions(name)}
-
-        def all_have_data() -> bool:
-            nonlocal empty
-            empty = {panel for panel in empty if not has_data(prometheus, panel[1])}
-            return not empty
-
-        assert wait_for(all_have_data, 300), f"no data: {empty}\n{(tmp_path / 'workers.log').read_text()[-3000:]}"
-
-        # Every counter that the workload exercises must have increased.
-        names = {metric.prometheus_name for metric in METRICS if metric.kind == "counter"} - UNEXERCISED
-        increased = {name for name in names if float(prometheus.query(f"sum ({name})")[0]["value"][1]) > 0}
-        assert increased == names
-        assert float(prometheus.query("count (up == 1)")[0]["value"][1]) == 2
-        reporters = "count by (instance) (actorjobs_queue_depth)"
-        assert wait_for(lambda: len(prometheus.query(reporters)) == 1, 300)  # One worker reports for both.
-        assert float(prometheus.query("sum (actorjobs_worker_slots_limit)")[0]["value"][1]) == 2 * (5 + 3)
-        assert wait_for(lambda: "ActorjobsDeadLetters" in prometheus.alerts(), 300)
-        unexpected = {"ActorjobsBrokerDisconnected", "ActorjobsBrokerBlocked", "ActorjobsMetricsAbsent"}
-        # An alert may be pending from before the first scrape.
-        assert wait_for(lambda: not unexpected & prometheus.alerts(), 300)
-
-    [reporter_port] = [port for port in fleet.ports if reports_queue_depth(port)]
-    text = fetch(f"http://127.0.0.1:{reporter_port}/metrics")
-    served = {line.split("{")[0].split(" ")[0] for line in text.splitlines() if not line.startswith("#")}
-    served = {name.removesuffix("_created") for name in served if not name.startswith(THIRD_PARTY_PREFIXES)}
-    assert served <= set(promql.known_series())
+from tests.telemetry.support.prometheus import fetch
 
 
 def test_port_in_use_raises_a_clear_error() -> None:
@@ -203,3 +75,14 @@ def test_catalog_names_match_the_prometheus_exporter() -> None:
     exported = set(re.findall(r"^(?:actorjobs|messaging)_\w+", generate_latest().decode(), re.MULTILINE))
     assert exported == set(promql.known_series())
     provider.shutdown()
+
+
+def test_catalog_names_match_the_otlp_translation() -> None:
+    """Apply https://opentelemetry.io/docs/specs/otel/compatibility/prometheus_and_openmetrics/."""
+    for metric in METRICS:
+        suffixes = {"": [], "s": ["seconds"], "1": ["ratio"] if metric.kind == "gauge" else []}
+        words = re.split(r"[._]+", metric.name)
+        words += [suffix for suffix in suffixes[re.sub(r"\{.*\}", "", metric.unit)] if suffix not in words]
+        if metric.kind == "counter":
+            words = [*(word for word in words if word != "total"), "total"]
+        assert "_".join(words) == metric.prometheus_name

@@ -6,6 +6,8 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import actorjobs as aj
+from actorjobs.telemetry._metrics.catalog import DEDUPLICATED
+from actorjobs.telemetry._metrics.instruments import MAX_SERIES, get_meters
 
 QUICK = aj.Retry(attempts=2, backoff=aj.Fixed(0.1))
 
@@ -38,4 +40,14 @@ async def feed(ctx: aj.JobContext, n: int) -> None:
     await feed.options(delay=0.2).dispatch(n + 1)
 
 
-runtime = aj.Runtime(jobs=[mail, bad, report, feed], queues={"emails": 5, "reports": 3}, grace=2)
+@aj.job("fleet:overflow", queue="reports")
+async def overflow() -> None:
+    """Exceed the cardinality limit of one counter."""
+    meters = get_meters(None)
+    assert meters is not None
+    for n in range(MAX_SERIES):
+        meters.count(DEDUPLICATED, ("reports", f"generated:{n}"))
+
+
+JOBS = [mail, bad, report, feed, overflow]
+runtime = aj.Runtime(jobs=JOBS, queues={"emails": 5, "reports": 3}, grace=2)

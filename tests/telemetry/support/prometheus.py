@@ -1,4 +1,4 @@
-"""Run a Prometheus server for a test."""
+"""Run a Prometheus or VictoriaMetrics server for a test."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ from typing import Any
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
-UNPACKED = Path(__file__).parents[3] / ".services" / "prometheus" / "usr" / "bin"
+ROOT = Path(__file__).parents[3]
+UNPACKED = ROOT / ".services" / "prometheus" / "usr" / "bin"
 NO_PROMETHEUS = "Prometheus is not installed. Run scripts/prometheus, then try again."
+VICTORIAMETRICS = Path("/var/cache/actorjobs/newest/victoriametrics")
+NO_VICTORIAMETRICS = "VictoriaMetrics is not installed. Run `scripts/newest victoriametrics true` as root on Debian."
 
 
 @dataclass(frozen=True)
@@ -44,28 +47,28 @@ def fetch(url: str) -> str:
 
 
 class Prometheus:
-    """A client for the HTTP API of a Prometheus server."""
+    """A client for the Prometheus HTTP API, which VictoriaMetrics also implements."""
 
     def __init__(self, port: int) -> None:
-        self._url = f"http://127.0.0.1:{port}"
+        self.url = f"http://127.0.0.1:{port}"
 
     def is_ready(self) -> bool:
         try:
-            return "Ready" in fetch(f"{self._url}/-/ready")
+            return "Ready" in fetch(f"{self.url}/-/ready")
         except OSError:
             return False
 
     def query(self, expression: str) -> list[Any]:
         """Return the current samples of an expression."""
         query_string = urllib.parse.urlencode({"query": expression})
-        response = json.loads(fetch(f"{self._url}/api/v1/query?{query_string}"))
+        response = json.loads(fetch(f"{self.url}/api/v1/query?{query_string}"))
         assert response["status"] == "success", response
         result: list[Any] = response["data"]["result"]
         return result
 
     def alerts(self) -> set[str]:
         """Return the names of all pending and firing alerts."""
-        response = json.loads(fetch(f"{self._url}/api/v1/alerts"))
+        response = json.loads(fetch(f"{self.url}/api/v1/alerts"))
         return {alert["labels"]["alertname"] for alert in response["data"]["alerts"]}
 
 
@@ -109,3 +112,16 @@ def running_prometheus(
     finally:
         process.terminate()
         process.wait(60)
+
+
+@contextmanager
+def running_victoriametrics(directory: Path) -> Iterator[Prometheus]:
+    """Run a VictoriaMetrics server that receives OTLP and evaluates the rules in deploy/."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
+    environment["ACTORJOBS_SERVICES_DIR"] = str(directory)
+    services = ROOT / "scripts" / "services"
+    try:
+        subprocess.run([services, "up", "victoriametrics"], env=environment, check=True)
+        yield Prometheus(int((directory / "victoriametrics" / "port").read_text()))
+    finally:
+        subprocess.run([services, "down", "victoriametrics"], env=environment, check=True)
