@@ -91,6 +91,7 @@ TIME_BUDGETS = (
     "actorjobs._engine.executor.ATTEMPT_LOOKUP_TIMEOUT",
     "actorjobs._engine.pool.IS_ALIVE_TIMEOUT",
     "actorjobs._jobs.policy.POLICY_TIMEOUT",
+    "actorjobs._store.backends.sqlite.database.PURGE_TIMEOUT_SECONDS",
     "actorjobs._store.schedules.MAX_PLANNING_SECONDS",
     "actorjobs._store.search.pagination.SCAN_SECONDS",
     "actorjobs._worker.heartbeat.WARN_AFTER_SECONDS",

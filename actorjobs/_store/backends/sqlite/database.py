@@ -33,6 +33,7 @@ from sqlalchemy.pool import StaticPool
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import WakeupListener, wake_workers, wakeup_directory
+from actorjobs._store.backends.sqlite.wal import WalPurge
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import metadata
 from actorjobs._store.sql.database import (
@@ -70,6 +71,9 @@ MAX_REBUILD_BYTES = 64 << 20
 
 A rebuild blocks writers, so it must finish within `LOCK_TIMEOUT_SECONDS`.
 """
+PURGE_TIMEOUT_SECONDS = 8.0
+"""The time that `wipe` waits for readers to release the write-ahead log."""
+PURGE_RETRY_SECONDS = 0.5
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "fuse.sshfs", "afs", "ceph", "glusterfs"}
 )
@@ -254,28 +258,45 @@ class SqliteDatabase:
             A warning if some of the data may remain. A file that is too large to
             rebuild causes a warning only if the caller `erased` something.
         """
-
-        def work(connection: Connection) -> str | None:
-            raw: Any = connection.connection.driver_connection
-            raw.execute("COMMIT")  # Neither VACUUM nor a checkpoint works inside a transaction.
-            # Despite `secure_delete`, a row that moved to another page may leave a copy
-            # in the old page.
-            is_small = os.path.getsize(str(self.url.database)) <= MAX_REBUILD_BYTES
-            if is_small:
-                raw.execute("VACUUM")
-            if raw.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-                return (
-                    "A long transaction is keeping erased data in SQLite's write-ahead log. "
-                    "Erase again after it has finished."
-                )
-            if erased and not is_small:
-                return (
-                    "The database file is too large to rebuild now and may still contain fragments of erased data. "
-                    "Stop the workers and run VACUUM."
-                )
+        if self._in_memory:
             return None
+        is_rebuilt = await self._write_raw(self._rebuild)
+        if not await self._purge_wal():
+            return (
+                "An open read transaction may be keeping erased data in SQLite's files. The reader is a long query, "
+                "a backup, or a replication tool such as Litestream. Wait for it to finish or stop it, and erase again."
+            )
+        if erased and not is_rebuilt:
+            return (
+                "The database file is too large to rebuild now and may still contain fragments of erased data. "
+                "Stop the workers and run VACUUM."
+            )
+        return None
 
-        return None if self._in_memory else await self.write(work)
+    def _rebuild(self, connection: sqlite3.Connection) -> bool:
+        """Rebuild the file, or return `False` if it is too large.
+
+        Despite `secure_delete`, a row that has moved may leave a copy in its old page.
+        """
+        if os.path.getsize(str(self.url.database)) > MAX_REBUILD_BYTES:
+            return False
+        connection.execute("COMMIT")  # VACUUM does not work inside a transaction.
+        connection.execute("VACUUM")
+        return True
+
+    async def _purge_wal(self) -> bool:
+        """Remove the log's current contents, or return `False` if a reader prevents it."""
+        purge = WalPurge(str(self.url.database))
+        deadline = time.monotonic() + PURGE_TIMEOUT_SECONDS
+        while not await self._write_raw(purge.try_purge):
+            if time.monotonic() >= deadline:
+                return False
+            await self._write_raw(purge.prompt_restart)
+            await asyncio.sleep(PURGE_RETRY_SECONDS)
+        return True
+
+    async def _write_raw(self, work: Callable[[Any], T]) -> T:
+        return await self.write(lambda connection: work(connection.connection.driver_connection))
 
     async def close_idle(self) -> None: ...
 
