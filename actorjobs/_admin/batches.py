@@ -29,7 +29,7 @@ from actorjobs._jobs.dispatch.batch import (
     MatchPrior,
     resolve_batch_tenants,
 )
-from actorjobs._jobs.dispatch.routing import current_tenant, effect_scope, require_step
+from actorjobs._jobs.dispatch.routing import current_effect_scope, current_tenant, require_step
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.options.unique import payload_digest
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
@@ -149,7 +149,7 @@ class Batches:
         attempt starts a new round, unless the handler was still filling a batch. A
         durable handler has no rounds, because each batch belongs to one step.
         """
-        if handler.attempt == 1 or effect_scope.get() is not None:
+        if handler.attempt == 1 or current_effect_scope() is not None:
             return ()
         attempts = await self._store.runs.attempts(handler.run_id)
         last_ended_at = next((attempt.ended_at for attempt in reversed(attempts) if attempt.ended_at), None)

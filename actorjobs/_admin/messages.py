@@ -11,7 +11,7 @@ from actorjobs._admin.audit import AuditWriter
 from actorjobs._codec import TypeCodec, clip, decode
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, running_context
-from actorjobs._jobs.dispatch.routing import effect_scope, require_step
+from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import hidden_fields_of, message_codec
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
@@ -120,7 +120,7 @@ class MessageSender:
             )
         codec = declared.get(name) or message_codec(outgoing.value.__class__)
         text = codec.encode(codec.conform(outgoing.value) if declared else outgoing.value)[1]
-        if key is None and (scope := effect_scope.get()) is not None:
+        if key is None and (scope := current_effect_scope()) is not None:
             key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
         return Message(
             id=new_id(),

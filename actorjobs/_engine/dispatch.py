@@ -12,7 +12,7 @@ from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
-from actorjobs._jobs.dispatch.routing import inherited_fields
+from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
 from actorjobs._jobs.envelope_validation import check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
@@ -266,6 +266,8 @@ def complete_envelope(envelope: Envelope, registry: Registry) -> Envelope:
         registry.check_queue(envelope.queue)
     if envelope.traceparent is None:  # The envelope was built by hand.
         envelope = with_inherited_trace(envelope, inherited_fields().get("traceparent") or new_traceparent())
+    if envelope.tenant is None:
+        warn_if_tenant_expired(envelope.job)
     return registry.complete(envelope)
 
 

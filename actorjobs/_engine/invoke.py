@@ -37,6 +37,7 @@ from actorjobs._support.framework_hooks import (
     enter_hooks,
     find_test_thread,
 )
+from actorjobs._support.lifetime import extend_lifetime
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
@@ -85,7 +86,6 @@ async def handle(
     worker.
     """
     internals = ContextInternals(ctx)
-    bind_handler(internals, dispatcher)
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
     if not definition.is_async:
         call = partial(_run_in_thread, call, threads)
@@ -94,7 +94,8 @@ async def handle(
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
-        return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
+        with bind_handler(internals, dispatcher):
+            return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
     except BaseException as error:
         return error
 
@@ -136,7 +137,7 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
     An error raised in the thread would form a reference cycle with its future.
     """
     try:
-        with enter_hooks(around_threads):
+        with extend_lifetime(), enter_hooks(around_threads):
             return work(), None
     except BaseException as error:
         return None, error

@@ -628,7 +628,8 @@ def _clip_message(value: object) -> str | None:
 def current_context() -> JobContext[Any]:
     """Return the context of the running handler.
 
-    This works in any code that the handler calls, including its tasks and threads.
+    This works in any code that the handler calls, including its tasks and
+    `asyncio.to_thread`, until the handler returns.
 
     Returns:
         The `JobContext` of the current attempt.
@@ -651,7 +652,7 @@ def running_context() -> JobContext[Any] | None:
 
 def get_context_from(variables: Context) -> JobContext[Any] | None:
     """Return the `JobContext` in a `contextvars` context, if any. Thread-safe."""
-    return _get_context(variables.get(running_handler))
+    return _get_context(running_handler.get_from(variables))
 
 
 def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Literal, NamedTuple, TypeAlias, cast, get_args
 
+from actorjobs._support.lifetime import ExpiringVar
 from actorjobs.errors import InvalidOption, describe
 
 Via: TypeAlias = Literal["dashboard", "api", "cli", "code"]
@@ -20,7 +20,7 @@ class Principal(NamedTuple):
     via: Via
 
 
-_principal: ContextVar[Principal | None] = ContextVar("actorjobs_operator", default=None)
+_principal: ExpiringVar[Principal] = ExpiringVar("actorjobs_operator")
 
 
 def current_principal() -> Principal | None:
@@ -56,8 +56,5 @@ def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
     if via not in get_args(Via):
         received = repr(via[:64]) if isinstance(cast(object, via), str) else describe(via)
         raise InvalidOption(f"Expected via to be one of: {', '.join(get_args(Via))}. Got {received}.")
-    token = _principal.set(Principal(name, via))
-    try:
+    with _principal.bind(Principal(name, via)):
         yield
-    finally:
-        _principal.reset(token)

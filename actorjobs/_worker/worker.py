@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -50,6 +51,7 @@ class Worker:
 
     async def start(self) -> None:
         """Start the components. If one fails, stop those that have started."""
+        _warn_if_threads_inherit_context()
         services = self.services
         queues = [pool.queue for pool in self.pools]
         await services.store.queues.declare(queues)
@@ -111,3 +113,12 @@ class Worker:
                 waiter.cancel()
                 with suppress(asyncio.CancelledError):
                     await waiter
+
+
+def _warn_if_threads_inherit_context() -> None:
+    if getattr(sys.flags, "thread_inherit_context", False):
+        logger.warning(
+            "Python's thread_inherit_context flag is set, so a pool thread keeps the context of the run that started "
+            "it, and an overlapping run that uses the thread can see the wrong tenant. Use asyncio.to_thread() "
+            "instead of run_in_executor(), or start Python with -X thread_inherit_context=0."
+        )

@@ -44,8 +44,11 @@ class ChildProcessRunner:
         self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
     ) -> CallResult:
         """Return the handler's result or error. The child validates the payload."""
+        with bind_handler(ContextInternals(attempt.ctx), self._dispatcher):
+            return await self._run(attempt, definition)
+
+    async def _run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:
         ctx = attempt.ctx
-        bind_handler(ContextInternals(ctx), self._dispatcher)
         perform = partial(self.pool.perform, definition, attempt)
         if not self._middleware:
             return await perform()

@@ -1,11 +1,12 @@
 """The ambient state of a dispatch: its runtime, tenant, trace, and running handler.
 
 The state is held in context variables, so it propagates to tasks and threads that
-inherit the current context.
+inherit the current context. The state of an attempt expires when its handler returns.
 """
 
 from __future__ import annotations
 
+import logging
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,8 +18,11 @@ from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_trac
 from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._support import platform
+from actorjobs._support.lifetime import ExpiringVar, Lifetime, current_lifetime, find_ended_lifetime
 from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
+
+logger = logging.getLogger("actorjobs.worker")
 
 T = TypeVar("T")
 
@@ -42,6 +46,11 @@ class RunningHandler(Protocol):
 
 class EffectScope(Protocol):
     """The part of a durable handler that is executing: a step, or code between steps."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether this is a step that was interrupted before its function returned."""
+        ...
 
     def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> tuple[str, str]:
         """Return keys that make an effect happen once, however often its step repeats.
@@ -115,10 +124,10 @@ class ExternalPublisher(NamedTuple):
 
 external_publisher: ContextVar[ExternalPublisher | None] = ContextVar("actorjobs_publisher", default=None)
 """The sender of the job message that is being recorded, or `None` for other dispatches."""
-_tenant: ContextVar[str | None] = ContextVar("actorjobs_tenant", default=None)
-running_handler: ContextVar[RunningHandler | None] = ContextVar("actorjobs_context", default=None)
-_trace: ContextVar[Mapping[str, str] | None] = ContextVar("actorjobs_trace", default=None)
-_override: ContextVar[Dispatcher | None] = ContextVar("actorjobs_dispatcher", default=None)
+_tenant: ExpiringVar[str] = ExpiringVar("actorjobs_tenant")
+running_handler: ExpiringVar[RunningHandler] = ExpiringVar("actorjobs_context")
+_trace: ExpiringVar[Mapping[str, str]] = ExpiringVar("actorjobs_trace")
+_override: ExpiringVar[Dispatcher] = ExpiringVar("actorjobs_dispatcher")
 effect_scope: ContextVar[EffectScope | None] = ContextVar("actorjobs_effect_scope", default=None)
 """The executing part of a durable handler, or `None` outside durable handlers."""
 _open: dict[Dispatcher, AbstractEventLoop] = {}
@@ -135,7 +144,8 @@ def current_tenant() -> str | None:
 
     Returns:
         The tenant of the innermost `tenant` block or of the running handler, or `None`
-        if there is no tenant.
+        if there is no tenant. A task or thread that outlives a handler loses the
+        tenant that it inherited from the handler.
     """
     return _tenant.get()
 
@@ -158,23 +168,49 @@ def tenant(name: str | None) -> Generator[None]:
             await send_welcome.dispatch(42)
         ```
     """
-    token = _tenant.set(name)
-    try:
+    with _tenant.bind(name):
         yield
-    finally:
-        _tenant.reset(token)
 
 
-def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> None:
+def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     """Bind an attempt's handler and dispatcher to the current `contextvars` context.
 
     Each attempt has its own context, so the variables are never reset.
+
+    Returns:
+        A context manager to call the handler in. The variables expire when it exits.
     """
-    _tenant.set(handler.context.tenant)
+    run = handler.context
+    lifetime = Lifetime(run.run_id, run.tenant, run.traceparent)
+    current_lifetime.set(lifetime)
+    _tenant.set(run.tenant)
     running_handler.set(handler)
     _override.set(dispatcher)
     if effect_scope.get() is not None:  # A step is performing another run inline.
         effect_scope.set(None)
+    return lifetime
+
+
+def current_effect_scope() -> EffectScope | None:
+    """Return the scope that governs the caller's effects, unless its attempt has ended.
+
+    An abandoned step stays in effect, because its retry repeats the same effects.
+    """
+    scope = effect_scope.get()
+    return None if scope is None or (find_ended_lifetime() and not scope.is_abandoned) else scope
+
+
+def warn_if_tenant_expired(job: str) -> None:
+    """Warn, once per attempt, if the caller has outlived an attempt that had a tenant."""
+    ended = find_ended_lifetime()
+    if ended is not None and ended.tenant is not None and not ended.has_warned:
+        ended.has_warned = True
+        logger.warning(
+            "Dispatching %r without a tenant, from a task or thread that has outlived an attempt of run %s. "
+            "Finish this work before the handler returns, or pass tenant=.",
+            job,
+            ended.run_id,
+        )
 
 
 def with_step_key(envelope: Envelope) -> Envelope:
@@ -188,7 +224,7 @@ def with_step_key(envelope: Envelope) -> Envelope:
     Raises:
         NotDurable: The caller is a durable handler that is between steps.
     """
-    scope = effect_scope.get()
+    scope = current_effect_scope()
     if scope is None:
         return envelope
     content = None
@@ -219,7 +255,7 @@ def with_keys(envelope: Envelope, run_key: str, shared_key: str) -> Envelope:
 
 def require_step(action: str) -> None:
     """Raise `NotDurable` if the caller is a durable handler that is between steps."""
-    scope = effect_scope.get()
+    scope = current_effect_scope()
     if scope is not None:
         scope.effect_key(action, None)
 
@@ -230,11 +266,8 @@ def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
 
     Dispatches from a handler use the handler's trace instead.
     """
-    token = _trace.set(trace)
-    try:
+    with _trace.bind(trace):
         yield
-    finally:
-        _trace.reset(token)
 
 
 def inherited_fields() -> dict[str, str]:
@@ -257,11 +290,8 @@ def inherited_fields() -> dict[str, str]:
 @contextmanager
 def dispatching_through(dispatcher: Dispatcher | None) -> Generator[None]:
     """Send every dispatch in this block through `dispatcher`."""
-    token = _override.set(dispatcher)
-    try:
+    with _override.bind(dispatcher):
         yield
-    finally:
-        _override.reset(token)
 
 
 @contextmanager

@@ -56,6 +56,10 @@ class Branch:
     connections: list[Any] = field(default_factory=list[Any])
     """The SQLAlchemy connections that were checked out since the last operation."""
 
+    @property
+    def is_abandoned(self) -> bool:
+        return False
+
     def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> NoReturn:
         """Reject an effect between steps. See `EffectScope`."""
         form = 'ctx.dispatch("name", job, ...), or move it' if action.startswith("Dispatch") else "a step. Move it"

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar, cast
 
-from actorjobs._jobs.dispatch.routing import effect_scope
+from actorjobs._jobs.dispatch.routing import current_effect_scope, effect_scope
 from actorjobs._jobs.durable.branches import TIMEOUT_ADVICE, Branch
 from actorjobs._jobs.durable.context import BranchGroup, DurableContext, get_journal
 from actorjobs._jobs.durable.steps import on_loop
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 def find_branch_context() -> DurableContext[Any] | None:
     """Return the context if the caller is in a durable handler, but not in a step."""
-    branch = effect_scope.get()
+    branch = current_effect_scope()
     return cast("DurableContext[Any]", branch.gate.ctx) if isinstance(branch, Branch) else None
 
 

@@ -32,6 +32,7 @@ from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
 from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
+from actorjobs._support.lifetime import extend_lifetime
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -102,6 +103,7 @@ class StepTry:
         self.outcome = _NO_OUTCOME
         self.is_over = False
         self.has_timed_out = False
+        self.is_abandoned = False
         self.has_open_transaction = False
         self.recorded: Entry | None = None
         """The entry that `record_step_in` wrote, if the step called it."""
@@ -260,7 +262,7 @@ class StepTry:
         """Run the block as the step's function, and keep its error in `outcome`."""
         token = effect_scope.set(self)
         try:
-            with self.journal.backend.span(self.step.name):
+            with self.journal.backend.span(self.step.name), extend_lifetime():
                 yield
         except GeneratorExit:
             raise
@@ -271,11 +273,12 @@ class StepTry:
             self.outcome = BranchOutcome(error=error)
         finally:
             self.is_over = True
+            self.is_abandoned = self.has_timed_out or self.journal.gate.is_interrupted
             effect_scope.reset(token)
 
     def call_in_thread(self) -> Any:
         step = self.step
-        with enter_hooks(around_steps):
+        with extend_lifetime(), enter_hooks(around_steps):
             try:
                 return step.function(*step.args, **step.kwargs)
             finally:

@@ -25,8 +25,9 @@ from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import WAITING
-from actorjobs._model.run import Accepted, Attempt, Envelope, Outcome, new_traceparent
+from actorjobs._model.run import Accepted, Attempt, Envelope, Outcome, new_traceparent, parse_trace_id
 from actorjobs._model.tracestate import Member, Relation
+from actorjobs._support.lifetime import find_ended_lifetime
 from actorjobs._support.version import installed_version
 from actorjobs.errors import FlowControl
 from actorjobs.telemetry import _conventions as names
@@ -84,6 +85,8 @@ class Tracer:
         if self.is_on or self.current_span() is not self.no_span:
             span_class = _BatchDispatchSpan if is_batch and len(envelopes) > 1 else _SingleDispatchSpan
             try:
+                if _is_in_ended_attempt():  # An empty context has no span, baggage, or lineage.
+                    return Variables().run(span_class, self._tracer, self._builder, envelopes)
                 return span_class(self._tracer, self._builder, envelopes)
             except Exception:
                 logger.exception("Failed to start a dispatch span")
@@ -156,6 +159,14 @@ class Tracer:
         finally:
             context.detach(token)
             _end_step(span, error_type)
+
+
+def _is_in_ended_attempt() -> bool:
+    """Return whether the caller has outlived an attempt and is still in its trace."""
+    ended = find_ended_lifetime()
+    if ended is None:
+        return False
+    return f"{trace.get_current_span().get_span_context().trace_id:032x}" == parse_trace_id(ended.traceparent)
 
 
 def _end_step(span: Span, error_type: str | None) -> None:
