@@ -14,6 +14,10 @@ def enter_child() -> None:
     _is_importing = True
 
 
+def is_child() -> bool:
+    return _is_child
+
+
 def finish_imports() -> None:
     global _is_importing
     _is_importing = False

@@ -50,6 +50,7 @@ from actorjobs._support import platform
 from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid, RestartActor
+from actorjobs.telemetry._tracing.agents import flush_sentry, keep_remote_parent
 from actorjobs.telemetry._tracing.tracer import Tracer
 
 if TYPE_CHECKING:
@@ -120,6 +121,7 @@ class Child:
                 await self._serve()
         finally:
             self._pipe.detach()
+            flush_sentry(FLUSH_SECONDS)
 
     @contextmanager
     def _telemetry(self) -> Generator[None]:
@@ -282,7 +284,10 @@ class Child:
         except PayloadInvalid as error:
             return error
         bound = Payloads(payloads) if ctx.chunk else payloads[0]
-        return await handle(definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread)
+        with keep_remote_parent(ctx.job):
+            return await handle(
+                definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread
+            )
 
 
 def _open_log_sink(message: Message, requests: Requests) -> LogSink | None:
