@@ -56,7 +56,7 @@ class Queues:
 
         Returns:
             The queues with their settings and their numbers of waiting and running
-            runs. Jobs that were published to RabbitMQ count as waiting even before a
+            runs. Jobs that were published to RabbitMQ count as `unrecorded` until a
             worker has recorded them.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Add the published jobs that are still in the broker to the store's run counts."""
+"""Report an estimate of the jobs in the broker alongside the store's run counts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Counts = TypeVar("Counts", QueueCounts, QueueInfo)
 
 
 async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Backlog:
-    """Count each queue's runs by state, with unrecorded jobs counted as ready.
+    """Count each queue's runs by state, and estimate its unrecorded jobs.
 
     `declared` names queues that the store may not know, because no worker has started.
 
@@ -24,18 +24,16 @@ async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] 
     queues = dict((await store.queues.backlog()).queues)
     for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
         counts = queues.get(name, QueueCounts())
-        queues[name] = replace(counts, ready=counts.ready + unrecorded, unrecorded=unrecorded)
+        queues[name] = replace(counts, unrecorded=unrecorded)
     return Backlog(queues=dict(sorted(queues.items())))
 
 
 async def list_queues(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Sequence[QueueInfo]:
-    """List the queues by name, with unrecorded jobs counted as waiting and ready."""
+    """List the queues by name, each with an estimate of its unrecorded jobs."""
     queues = {queue.name: queue for queue in await store.queues.list()}
     for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
         queue = queues.get(name, QueueInfo(name=name))
-        queues[name] = replace(
-            queue, waiting=queue.waiting + unrecorded, ready=queue.ready + unrecorded, unrecorded=unrecorded
-        )
+        queues[name] = replace(queue, unrecorded=unrecorded)
     return [queues[name] for name in sorted(queues)]
 
 

@@ -122,8 +122,10 @@ class QueueInfo:
         ready: The number of waiting runs that are due.
         oldest_age: The time since the oldest ready run became due, in seconds.
         running: The number of running runs.
-        unrecorded: The estimated number of jobs that were published to RabbitMQ and
-            that no worker has recorded yet. `waiting` and `ready` include them.
+        unrecorded: The estimated number of messages in RabbitMQ that no run accounts
+            for. They are published jobs that no worker has recorded yet, or stale
+            notifications, such as those of canceled runs. `waiting` and `ready` do not
+            include them.
     """
 
     name: str
@@ -149,8 +151,8 @@ class QueueCounts:
         running: The number of running runs.
         dead_lettered: The number of dead-lettered runs.
         ready_retries: The number of ready runs that are retries.
-        unrecorded: The estimated number of jobs that were published to RabbitMQ and
-            that no worker has recorded yet. `ready` includes them.
+        unrecorded: The estimated number of messages in RabbitMQ that no run accounts
+            for. See `QueueInfo`.
     """
 
     ready: int = 0

@@ -234,6 +234,8 @@ class BacklogMeter:
         for name, queue in backlog.queues.items():
             for state in ("ready", "scheduled", "retrying", "running", "dead_lettered"):
                 depth[name, state] = getattr(queue, state)
+            if self._broker.stats is not None:
+                depth[name, "unrecorded"] = queue.unrecorded
         return {
             metrics.QUEUE_DEPTH: depth,
             metrics.OLDEST_AGE: {(name,): queue.oldest_age for name, queue in backlog.queues.items()},

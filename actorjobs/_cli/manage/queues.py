@@ -108,4 +108,5 @@ def _print_queues(queues: Sequence[QueueInfo], as_json: bool) -> None:
 
 def _format_row(queue: QueueInfo) -> Sequence[object]:
     is_paused = "yes" if queue.is_paused else "no"
-    return queue.name, queue.waiting, queue.running, is_paused, queue.concurrency or "default", queue.reason
+    waiting = f"{queue.waiting} (+{queue.unrecorded} unrecorded)" if queue.unrecorded else queue.waiting
+    return queue.name, waiting, queue.running, is_paused, queue.concurrency or "default", queue.reason

@@ -184,8 +184,8 @@ STALE_SETTLES = _counter(
 QUEUE_DEPTH = _gauge(
     "actorjobs.queue.depth",
     "{run}",
-    "Number of runs by state: ready (including published jobs still in RabbitMQ), scheduled, retrying, running or "
-    "dead_lettered",
+    "Number of runs by state: ready, scheduled, retrying, running or dead_lettered. With RabbitMQ, unrecorded "
+    "estimates the messages that have no run",
     *_QUEUE,
     QUEUED_STATE,
     is_global=True,

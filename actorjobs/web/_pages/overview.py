@@ -248,9 +248,9 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
     """Yield the issues that need attention, most urgent first."""
     pauses = await _load_pause_entries(ctx)
     for row in rows:
-        if not row.slots and row.counts.ready and not row.is_paused:
+        if not row.slots and (row.counts.ready or row.counts.unrecorded) and not row.is_paused:
             yield Alert(
-                severity="bad",
+                severity="bad" if row.counts.ready else "warn",
                 icon="workers",
                 title=f"No worker is consuming queue {row.name}",
                 description=f"{_describe_backlog(row)} Start a worker for this queue.",
@@ -366,8 +366,8 @@ def _build_dead_letter_alerts(
 
 def _describe_backlog(row: QueueRow) -> str:
     ready = row.counts.ready
-    if ready == row.counts.unrecorded:  # The age of a job is unknown until it is recorded.
-        return f"{plural(ready, 'published job')} {'is' if ready == 1 else 'are'} waiting in RabbitMQ."
+    if not ready:
+        return f"Up to {plural(row.counts.unrecorded, 'published job')} may be waiting in RabbitMQ."
     age = format_duration(row.counts.oldest_age)
     if ready == 1:
         return f"1 run has been waiting for {age}."

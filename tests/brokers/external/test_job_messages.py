@@ -324,11 +324,11 @@ async def test_recorded_payload_is_encrypted_at_rest(broker: Broker, is_encrypte
 async def wait_until_unrecorded(runtime: aj.Runtime, jobs: int) -> None:
     async def is_counted() -> bool:
         counts = [(queue.unrecorded, queue.ready, queue.waiting) for queue in await runtime.queues.list()]
-        return counts == [(jobs, jobs + 1, jobs + 1)]
+        return counts == [(jobs, 1, 1)]
 
     await becomes(is_counted)
     backlog = await Queries(runtime, QueryCache(), Scope()).backlog()
-    assert (backlog.queues["work"].unrecorded, backlog.queues["work"].ready) == (jobs, jobs + 1)
+    assert (backlog.queues["work"].unrecorded, backlog.queues["work"].ready) == (jobs, 1)
 
 
 async def test_unrecorded_jobs_are_counted_without_a_worker(broker: Broker) -> None:
@@ -350,7 +350,8 @@ async def test_unrecorded_jobs_are_counted_behind_a_full_pool(broker: Broker, mo
         for _ in range(7):
             await broker.publish(ECHO, {"text": "a"})
         await wait_until_unrecorded(worker, 7)
-        await until(lambda: measured.values("actorjobs.queue.depth", "actorjobs.queue.state").get("ready") == 8)
+        await until(lambda: measured.values("actorjobs.queue.depth", "actorjobs.queue.state").get("unrecorded") == 7)
+        assert measured.values("actorjobs.queue.depth", "actorjobs.queue.state")["ready"] == 1
         assert len(await worker.runs.list()) == 2
         broker.latch.is_open.set()
 
