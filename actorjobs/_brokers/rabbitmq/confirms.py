@@ -35,6 +35,7 @@ PERSISTENT = 2
 RECONNECT_TIMEOUT = 5.0
 """The time that a dispatch waits for a connection, which covers a node's failover."""
 RECONNECT_POLL_INTERVAL = 0.05
+NACK_RETRY_DELAY = 0.25
 
 
 class PublishRejected(BrokerUnavailable):
@@ -43,6 +44,10 @@ class PublishRejected(BrokerUnavailable):
 
 class QueueNotDeclared(UnknownQueue, PublishRejected):
     """The queue does not exist in RabbitMQ. It is misspelled or not declared yet."""
+
+
+class PublishNacked(BrokerUnavailable):
+    """The queue is full or has no leader, either of which may be brief."""
 
 
 class ConfirmedPublisher:
@@ -80,7 +85,7 @@ class ConfirmedPublisher:
                         "start a worker for the queue or run `actorjobs topology apply`."
                     ) from None
                 if isinstance(error.__cause__, DeliveryError):
-                    raise BrokerUnavailable(f"Queue {queue} is full or has lost its quorum.") from None
+                    raise PublishNacked(f"Queue {queue} is full or has lost its quorum.") from None
                 raise
 
     @asynccontextmanager
@@ -168,7 +173,7 @@ class JobPublisher:
                 self._is_idle.set()
 
     async def _publish(self, queue: str, message: JobMessage) -> None:
-        """Publish, and resend after a lost connection. The run ID makes that safe."""
+        """Publish, and resend after a nack or a disconnect. The run ID makes that safe."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RECONNECT_TIMEOUT
         unconfirmed: BrokerUnavailable | None = None
@@ -184,6 +189,9 @@ class JobPublisher:
                 await self._publisher.publish(connection, queue, message.body, build_properties(message, self._user))
             except PublishRejected:
                 raise
+            except PublishNacked as error:  # A worker may be about to drain the queue's notifications.
+                unconfirmed = error
+                await asyncio.sleep(NACK_RETRY_DELAY)
             except BrokerUnavailable as error:
                 unconfirmed = error
                 if not connection.is_lost:

@@ -210,7 +210,10 @@ async def test_nack_replaces_the_channel_without_failing_other_dispatches(
     assert not any(isinstance(result, BaseException) for result in accepted)
     await echo.dispatch("c")
     assert await broker.depth(broker.work) == 21
-    assert [channel.is_closed for channel in channels] == [True, False]
+    *nacked, current = channels
+    assert nacked
+    assert all(channel.is_closed for channel in nacked)
+    assert not current.is_closed
 
 
 async def test_operations_that_need_the_database_say_so(broker: Broker, producer: aj.Producer) -> None:
