@@ -49,6 +49,13 @@ OVERDUE_SECONDS = 0.5
 DUE_MARGIN_SECONDS = 0.001
 """A margin that makes timers fire just after a run is due instead of just before."""
 
+POLICY_COMPONENT = "broker policy"
+"""The prefix of the health components that report a RabbitMQ policy on a queue."""
+POLICY_ADVICE = (
+    "Runs are unaffected, but autoscaling on RabbitMQ's queue depth does not work. Exempt the actorjobs queues from "
+    "the policy, or scale on the admin API or the actorjobs.queue.depth metric."
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerInfo:
@@ -60,7 +67,8 @@ class BrokerInfo:
         is_blocked: Whether the broker is blocking publishers because it is low on
             memory or disk space.
         rejected_queue: The name of the queue for messages that could not become runs.
-        rejected: The number of messages in that queue.
+        rejected: The number of messages in that queue, less any notifications found.
+        policies: The policies that dropped those notifications, in the form of `health`.
     """
 
     version: str
@@ -68,6 +76,7 @@ class BrokerInfo:
     is_blocked: bool
     rejected_queue: str
     rejected: int
+    policies: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +94,8 @@ class BrokerDepth:
             running: The number of running runs in the store.
 
         Returns:
-            The number of messages that those runs do not account for.
+            The number of messages that those runs do not account for. It includes stale
+            notifications, such as those of canceled runs.
         """
         # Without consumers, the messages of the running runs have been requeued.
         return max(self.messages - ready - (0 if self.consumers else running), 0)
@@ -203,6 +213,14 @@ class Notifier:
             if error is None
             else {"notifications": f"Notifications are unavailable, falling back to polling: {error}"}
         )
+
+    @property
+    def local_errors(self) -> Mapping[str, str]:
+        """The errors in `health` that another process may be unable to detect.
+
+        They are stored in the worker's row, so their text must rarely change.
+        """
+        return self.health
 
     @property
     def connection(self) -> Any:
@@ -442,11 +460,12 @@ class Notifier:
         """
         return {}
 
-    async def info(self, queues: Sequence[str]) -> BrokerInfo | None:
+    async def info(self, queues: Sequence[str], *, scan: bool = False) -> BrokerInfo | None:
         """Inspect the broker and verify its topology.
 
         Args:
             queues: The names of the queues to verify.
+            scan: Whether to search the rejected-messages queue for notifications.
 
         Returns:
             The result, or `None` without a broker.

@@ -446,13 +446,8 @@ class RuntimeSession(Client):
         )
 
     def _collect_errors(self) -> dict[str, str]:
-        """Return the errors that `actorjobs doctor` cannot detect from outside.
-
-        RabbitMQ's health is omitted. The doctor checks RabbitMQ directly, and the
-        health message changes every second, which would update the worker's row just as
-        often.
-        """
-        errors = dict(self.broker.health) if self.settings.broker_url == EMBEDDED else {}
+        """Return the errors that `actorjobs doctor` cannot detect from outside."""
+        errors = dict(self.broker.local_errors)
         if self._writer.last_error is not None:
             errors["outcomes"] = f"Cannot write attempt outcomes, keeping them in memory: {self._writer.last_error}"
         return errors

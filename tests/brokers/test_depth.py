@@ -308,6 +308,33 @@ async def test_paused_runs_leave_the_queue_until_it_is_resumed(site: Site, corre
     await site.expect(ready=12, held=2)
 
 
+async def test_paused_queue_drains_while_every_slot_is_busy(site: Site, correct: Correct) -> None:
+    worker = await site.serve_backlog(30, concurrency=2)
+    await site.client.queues.pause("work")
+    await until(lambda: worker.statistics()["work"].is_paused)
+    tick(worker)
+    await site.expect(ready=0, held=2)
+    await site.channel.basic_publish(
+        b"{}", routing_key=site.work, properties=Basic.Properties(message_type="depth:gated")
+    )
+    await becomes(lambda: site.has_runs(ready=29, running=2))
+    await site.expect(ready=0, held=2)
+    assert notifier_of(worker).stats.notifications["published"] <= 4  # Only the held messages are replaced.
+    await site.client.queues.resume("work")
+    await until(lambda: not worker.statistics()["work"].is_paused)
+    tick(worker)
+    await correct()
+    await site.expect(ready=29, held=2)
+
+
+async def test_canceled_runs_are_not_ready(site: Site) -> None:
+    await site.dispatch(5)
+    await site.expect(ready=5, held=0, consumers=0)
+    await site.client.runs.cancel_many(job="depth:gated")
+    [queue] = [queue for queue in await site.client.queues.list() if queue.name == "work"]
+    assert (queue.ready, queue.waiting, queue.unrecorded) == (0, 0, 5)
+
+
 async def test_store_outage_does_not_drain_the_queue(
     site: Site, store_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from actorjobs._admin.diagnostics.explain import (
     load_snapshot,
 )
 from actorjobs._brokers.backlog import list_queues
-from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.notifier import POLICY_ADVICE, POLICY_COMPONENT, Notifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
@@ -215,7 +215,8 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> lis
         unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
         for component, error in {**metadata.errors, **unavailable}.items():
             advice = "See the worker's log. It recovers automatically once the cause is fixed."
-            findings.append(Finding("workers", "error", f"{worker.id}: {component}: {error}", advice))
+            if not component.startswith(POLICY_COMPONENT):  # `diagnose_broker` reports these once per queue.
+                findings.append(Finding("workers", "error", f"{worker.id}: {component}: {error}", advice))
     worker_errors = {
         component: error
         for worker in active
@@ -421,21 +422,30 @@ async def _check_time_zones(store: Store) -> list[Finding]:
 async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str] = ()) -> list[Finding]:
     """Check RabbitMQ's connection, topology, queues, and alarms, if it is in use."""
     queues = await list_queues(store, broker, declared)
+    workers = await store.workers.list()
+    active = [worker.metadata for worker in workers if worker.metadata and not worker.is_dead]
+    errors = {component: error for metadata in active for component, error in metadata.errors.items()}
     try:
-        info = await broker.info([queue.name for queue in queues])
+        # Active workers remove the notifications from the rejected-messages queue.
+        info = await broker.info([queue.name for queue in queues], scan=not active)
     except BrokerUnavailable as error:
-        advice = "Check the broker URL and the server. Until then, workers poll, which adds up to 1 s of latency."
-        return [Finding("broker", "error", str(error), advice)]
+        advice = (
+            "Check the broker URL, the server, and its limits. Until then, workers poll, which adds up to 1 s of "
+            "latency."
+        )
+        return [Finding("broker", "error", str(error), advice), *_check_policies(errors)]
     if info is None:
-        return []
+        return _check_policies(errors)
     findings = [Finding("broker", "ok", f"RabbitMQ {info.version} is reachable")]
     for difference in info.differences:
         advice = "Drain and delete any mismatched queues, then run `actorjobs topology apply`."
         findings.append(Finding("topology", "warning", difference, advice))
-    workers = await store.workers.list()
     for queue in queues:
         if queue.unrecorded and not active_metadata(workers, queue.name):
-            message = f"no active worker is consuming this queue; {plural(queue.unrecorded, 'published job')} waiting"
+            message = (
+                f"no active worker is consuming this queue; up to {plural(queue.unrecorded, 'published job')} waiting "
+                "(an estimate that includes the notifications of canceled runs)"
+            )
             advice = "Start a worker for this queue with `actorjobs worker APP`."
             findings.append(Finding(f"queue {queue.name}", "warning", message, advice))
     if info.rejected:
@@ -448,8 +458,17 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
         findings.append(Finding("broker", "error", message, advice))
     for component, last_error in broker.health.items():
         advice = "Until this is fixed, workers poll, which adds up to 1 s of latency."
-        findings.append(Finding(component, "error", last_error, advice))
-    return findings
+        if not component.startswith(POLICY_COMPONENT):
+            findings.append(Finding(component, "error", last_error, advice))
+    return findings + _check_policies({**errors, **info.policies, **broker.health})
+
+
+def _check_policies(errors: Mapping[str, str]) -> list[Finding]:
+    return [
+        Finding(component, "warning", error, POLICY_ADVICE)
+        for component, error in errors.items()
+        if component.startswith(POLICY_COMPONENT)
+    ]
 
 
 async def repair_store(services: Services, *, count_lost_attempts: bool) -> list[Finding]:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
+import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -27,10 +29,12 @@ from aiormq.exceptions import (
     ProbableAuthenticationError,
 )
 from pamqp.commands import Basic
+from pamqp.commands import Connection as ConnectionFrames
+from pamqp.exceptions import AMQPInternalError
 from pamqp.header import ContentHeader
 
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
-from actorjobs._support.clock import Clock
+from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, start_task
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, TopologyMismatch
@@ -52,6 +56,10 @@ MAX_BACKOFF = 5.0
 SETTLED_SECONDS = 10.0
 """The connection lifetime after which the reconnect backoff resets."""
 
+# RabbitMQ uses the same reply codes for limits as for permanent errors, so only the text differs.
+_RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
+_CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")
+
 for _driver in ("aiormq", "aio_pika"):
     # The drivers log each lost connection several times with tracebacks. `Session` logs it once.
     logging.getLogger(_driver).addHandler(logging.NullHandler())
@@ -66,6 +74,15 @@ class BrokerConnectionRejected(BrokerUnavailable):
     Examples are a wrong password, an unknown virtual host, and an untrusted
     certificate.
     """
+
+
+class BrokerLimitReached(BrokerUnavailable):
+    """RabbitMQ has no room for another queue or exchange. The connection stays open."""
+
+
+def is_capacity_limit(message: str) -> bool:
+    """Return `True` if an error message quotes one of RabbitMQ's capacity limits."""
+    return bool(_RESOURCE_LIMIT.search(message) or _CHANNEL_LIMIT.search(message))
 
 
 class UnreadableProperties(Basic.Properties):
@@ -272,12 +289,23 @@ def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> Br
     cause = error.__cause__
     if isinstance(cause, InvalidFrameError) and "Connection.OpenOk" in str(cause):
         # The driver has no specific error for a connection that the broker closes at this stage.
+        close = _find_close_frame(cause)
+        if close is not None and (
+            is_capacity_limit(str(close.reply_text)) or close.reply_code == AMQPInternalError.value
+        ):
+            return BrokerUnavailable(f"{host}: {close.reply_text}")
         reason = f"Virtual host {url.vhost!r} does not exist, or user {url.user!r} cannot access it."
         return BrokerConnectionRejected(f"{host}: {reason}")
     if isinstance(cause, AuthenticationError | ProbableAuthenticationError):
         return BrokerConnectionRejected(f"{host}: Authentication failed for user {url.user!r}. Check the password.")
     error_class = BrokerConnectionRejected if _is_permanent(cause) else BrokerUnavailable
     return error_class(f"{host}: {error if cause is None else _describe_error(cause)}")
+
+
+def _find_close_frame(error: BaseException) -> ConnectionFrames.Close | None:
+    """Recover RabbitMQ's reply from the traceback, because the driver's error omits it."""
+    values = (value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values())
+    return next((value for value in values if isinstance(value, ConnectionFrames.Close)), None)
 
 
 async def _abort_connect(opening: asyncio.Task[None], driver_connection: aio_pika.abc.AbstractConnection) -> None:
@@ -363,6 +391,7 @@ class Session:
         self._since = clock.monotonic()
         self._attempted = asyncio.Event()
         self._permanent_error: ActorJobsError | None = None
+        self._recovery: Timer | None = None
 
     @property
     def health(self) -> str | None:
@@ -420,9 +449,11 @@ class Session:
             task = start_task(self._work(connection))
             task.add_done_callback(_retrieve_exception)
             await asyncio.wait({task, connection.lost}, return_when=asyncio.FIRST_COMPLETED)
-            raise self._task_error(task) if task.done() else BrokerUnavailable(connection.close_reason)
+            raise BrokerUnavailable(connection.close_reason) if connection.is_lost else self._task_error(task)
         finally:
             self.connection = None
+            if self._recovery is not None:
+                self._recovery.cancel()
             try:
                 if task is not None:
                     task.cancel()
@@ -450,11 +481,18 @@ class Session:
 
     def ready(self) -> None:
         """Mark the session as healthy. `work` calls this once its setup is complete."""
+        if _CHANNEL_LIMIT.search(self.last_error or ""):
+            # The next channel or consumer may close this connection too.
+            self._recovery = self._clock.call_later(SETTLED_SECONDS, self._clear_error)
+        else:
+            self._clear_error()
+        self._permanent_error = None
+        self._attempted.set()
+
+    def _clear_error(self) -> None:
         if self.last_error is not None and self.connections > 1:
             logger.info("Broker %s connection restored", self.role)
         self.last_error = None
-        self._permanent_error = None
-        self._attempted.set()
 
     def _record_error(self, message: str) -> None:
         if self.last_error is None or self.connections == 0:

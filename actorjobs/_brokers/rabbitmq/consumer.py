@@ -7,6 +7,9 @@ are waiting for a slot.
 Messages are counted, not matched to runs, because the store decides which run is next.
 A wrong count affects only RabbitMQ's statistics. It resets when the pool runs out of
 work, and `depth.py` corrects it in the meantime.
+
+A queue that is paused, or restricted by a policy, is drained. Its jobs are recorded, and
+only the messages for runs in flight stay unacknowledged.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from actorjobs._brokers.notifier import Notifier, PoolLoad
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, call_driver, close_channel, on_close
 from actorjobs._brokers.rabbitmq.intake import Intake, read_job_message
 from actorjobs._brokers.rabbitmq.notifications import Notification, Publisher, parse_notification
+from actorjobs._brokers.rabbitmq.policies import PolicyMonitor
 from actorjobs._model.claims import NextAttempt
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import BrokerUnavailable
@@ -39,7 +43,7 @@ MAX_PENDING_ACKS = 1000
 MAX_FORWARDS = 100
 """The number of pools to which a shared notification is passed on. The rest poll."""
 FAST_PREFETCH = 200
-"""The minimum prefetch count of a busy pool with short runs.
+"""The minimum prefetch count of a busy pool with short runs, or of a draining queue.
 
 With one message per slot, each run would wait for a round trip to RabbitMQ, and job
 messages would be recorded in small, expensive groups.
@@ -70,6 +74,7 @@ class QueueConsumer:
         notifier: Notifier,
         publisher: Publisher,
         intake: Intake,
+        policies: PolicyMonitor,
         clock: Clock,
     ) -> None:
         """Create a consumer of the RabbitMQ queue `name` for the pool of `queue`."""
@@ -84,6 +89,7 @@ class QueueConsumer:
         self._notifier = notifier
         self._publisher = publisher
         self._intake = intake
+        self._policies = policies
         self._clock = clock
         self._tags = (f"{socket.gethostname()[:100]}:{os.getpid()}:{number}" for number in count(1))
         self._changed = asyncio.Event()
@@ -176,6 +182,11 @@ class QueueConsumer:
     def received(self) -> int:
         return self.notifications + self.job_messages
 
+    @property
+    def oldest_attempt(self) -> NextAttempt | None:
+        """The attempt that the oldest held message names, if any."""
+        return self._held[0].attempt if self._held else None
+
     def is_backlogged(self, seconds: float) -> bool:
         """Return `True` if work has been waiting for the pool within this time."""
         was_saturated = self._is_saturated or self._clock.monotonic() - self._saturated_at < seconds
@@ -186,6 +197,10 @@ class QueueConsumer:
         # Published jobs fill the prefetch window even while the store has no due runs.
         return not self._is_drained or len(self._held) >= self._prefetch
 
+    @property
+    def _is_draining(self) -> bool:
+        return self._load.is_paused or self._policies.is_restricted(self.queue)
+
     def rotate(self, messages: int) -> None:
         """Move messages from the head of the queue to its tail, recording any jobs."""
         self._to_replace = messages
@@ -193,7 +208,12 @@ class QueueConsumer:
 
     def discard(self, messages: int) -> None:
         """Remove messages from the head of the queue, recording any jobs."""
-        self._to_discard = messages
+        self._to_discard = max(messages, 0)
+        self._changed.set()
+
+    def offset_probe(self) -> None:
+        """Remove one more message, to make up for a probe."""
+        self._to_discard += 1
         self._changed.set()
 
     # The broker's side
@@ -239,7 +259,7 @@ class QueueConsumer:
     async def _update_subscription(self, channel: AbstractChannel) -> None:
         """Apply the pool's current prefetch count, which is fixed for each consumer."""
         load = self._load
-        prefetch = max(FAST_PREFETCH, 3 * load.concurrency) if self.is_fast else load.concurrency
+        prefetch = max(FAST_PREFETCH, 3 * load.concurrency) if self.is_fast or self._is_draining else load.concurrency
         if load.is_stopping:
             prefetch = 0
         if prefetch == self._prefetch:
@@ -262,6 +282,9 @@ class QueueConsumer:
         """Acknowledge the oldest messages that are no longer needed, in one request."""
         held = self._held
         in_flight = self._load.in_flight
+        is_draining = self._is_draining
+        if is_draining and self._prefetch:  # A full prefetch window would stop deliveries.
+            in_flight = min(in_flight, self._prefetch // 2)
         now = self._clock.monotonic()
         last_tag: int | None = None
         while held and (attempt := held[0].attempt) is not None and self._channel is channel:
@@ -269,7 +292,7 @@ class QueueConsumer:
                 self._pending_acks -= 1
             elif self._to_discard:
                 self._to_discard -= 1
-            elif (len(held) if self._load.is_paused else self._before_drain) > in_flight:
+            elif (len(held) if is_draining else self._before_drain) > in_flight:
                 pass  # The run finished, started elsewhere, or cannot start yet.
             elif self._to_replace or self._is_outdated(held[0], now):
                 self._to_replace = max(self._to_replace - 1, 0)
@@ -305,7 +328,7 @@ class QueueConsumer:
             self._to_discard = 0
             self._to_replace = 0
             self._expected_deliveries = 0
-            if missing > 0 and self._publisher.is_idle.is_set():
+            if missing > 0 and not self._is_draining and self._publisher.is_idle.is_set():
                 self._publisher.put(Notification(attempt, runs=0) for attempt in islice(self._find_unheld(), missing))
         self._received_at_tick = self.received
         self._ended_at_tick = self.attempts_ended
@@ -338,6 +361,7 @@ class QueueConsumer:
         notification = parse_notification(self.queue, message)
         if notification is None:
             self.job_messages += 1
+            self._policies.extend(self.queue)
             if await self._process_job(delivery, message) and delivery.attempt is not None:
                 notification = Notification(delivery.attempt)
         else:
@@ -383,7 +407,7 @@ class QueueConsumer:
         elif (
             is_new
             and notification.runs
-            and not (self.is_fast or load.is_paused or load.is_stopping)
+            and not (self.is_fast or self._is_draining or load.is_stopping)
             and not listener.has_free_slot(self.queue)
             and not listener.is_running(notification.attempt.run_id)
         ):

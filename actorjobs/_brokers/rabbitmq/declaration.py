@@ -17,7 +17,13 @@ from aiormq.exceptions import (
 )
 
 from actorjobs._brokers.notifier import BrokerDepth
-from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
+from actorjobs._brokers.rabbitmq.connection import (
+    BrokerLimitReached,
+    Connection,
+    call_driver,
+    close_channel,
+    is_capacity_limit,
+)
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Resource, Topology
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -91,6 +97,8 @@ class Declarer:
             await close_channel(channel)
 
     def _handle_rejection(self, resource: Resource, error: Exception) -> None:
+        if is_capacity_limit(str(error)):
+            raise BrokerLimitReached(one_line(str(error))) from error
         difference = _build_difference(resource, error)
         if isinstance(error, ChannelLockedResource) or _is_node_down(error):
             raise BrokerUnavailable(f"Cannot declare {resource}: {error}") from error
@@ -146,8 +154,10 @@ async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str
     """Return the depth of each RabbitMQ queue that exists and is accessible.
 
     Raises:
-        BrokerUnavailable: The connection was lost.
+        BrokerUnavailable: The connection was lost or is blocked.
     """
+    if await connection.is_blocked():  # Each request would time out and leak its channel.
+        raise BrokerUnavailable("RabbitMQ has blocked the connection.")
     depths: dict[str, BrokerDepth] = {}
     channel = await connection.channel()
     try:

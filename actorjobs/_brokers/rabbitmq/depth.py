@@ -7,22 +7,27 @@ canceled. An idle pool empties its queue, so only a backlog needs correcting.
 A shortfall is published. A surplus may consist of stale notifications or of published
 jobs that have no run yet. To tell them apart, the consumer first rotates through the
 queue and records the jobs. Whatever surplus remains is stale.
+
+A queue that a policy restricts is not corrected. See `policies.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
 from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.rabbitmq.connection import TIMEOUT_SECONDS, ChannelRejected
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.notifications import Notification, Publisher
+from actorjobs._brokers.rabbitmq.policies import VANISHING, PolicyMonitor
 from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs.errors import StoreUnavailable
+from actorjobs.errors import BrokerUnavailable, StoreUnavailable
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -37,29 +42,54 @@ TOLERANCE = 0.01
 """The drift to ignore, as a fraction of the backlog."""
 MAX_COUNTING_SHARE = 0.05
 """The maximum fraction of time to spend counting a queue's runs."""
+MAX_LOST_TOP_UPS = 2
+"""The number of consecutive top-ups that must disappear. A purge explains only one."""
+MIN_LOST_MESSAGES = 5
+"""The smallest loss that is not attributed to sampling error."""
 
 
 class _Sample(NamedTuple):
     messages: int
     startable: int
+    consumers: int
+    received: int
+    """The number of messages that this process has consumed since startup."""
 
     @property
     def drift(self) -> int:
         return self.messages - self.startable
 
 
+class _TopUp(NamedTuple):
+    before: _Sample
+    published: int
+    lost_before: int
+    """The number of consecutive earlier top-ups that disappeared."""
+
+    def is_lost(self, now: _Sample) -> bool:
+        """Return `True` if neither consumers nor new runs explain a renewed shortfall."""
+        consumed = (now.received - self.before.received) * now.consumers
+        effect = max(now.messages + consumed - self.before.messages, now.drift - self.before.drift)
+        return self.published - effect >= max(self.published / 2, MIN_LOST_MESSAGES)
+
+
 class DepthReconciler:
     """The task that keeps each queue's depth close to the store's backlog."""
 
-    def __init__(self, *, store: Store, notifier: Notifier, publisher: Publisher, clock: Clock) -> None:
+    def __init__(
+        self, *, store: Store, notifier: Notifier, publisher: Publisher, policies: PolicyMonitor, clock: Clock
+    ) -> None:
         self._store = store
         self._notifier = notifier
         self._publisher = publisher
+        self._policies = policies
         self._clock = clock
         self._holder = new_id()
         self._drifts: dict[str, int] = {}
         """The uncorrected drift in the previous sample, by queue."""
         self._count_at: dict[str, float] = {}
+        self._top_ups: dict[str, _TopUp] = {}
+        self._has_cleaned = False
 
     async def watch(self, consumer: QueueConsumer) -> None:
         """Correct a consumed queue whenever its pool has a backlog."""
@@ -74,29 +104,57 @@ class DepthReconciler:
             await self._clock.sleep(seconds)
             try:
                 await reconcile()
-            except StoreUnavailable:  # Other components report the outage.
-                self._drifts.clear()
+            except (StoreUnavailable, BrokerUnavailable, ChannelRejected, TimeoutError):
+                self._drifts.clear()  # Other components report the outage.
             except Exception:  # An error here must not interrupt consuming.
                 logger.exception("Failed to correct the depth of a RabbitMQ queue")
 
     async def _reconcile_consumed(self, consumer: QueueConsumer) -> None:
-        if not await self._is_responsible(consumer):
-            self._drifts.pop(consumer.queue, None)
+        queue = consumer.queue
+        if self._policies.is_restricted(queue):
+            self._forget(queue)
+            # The lease keeps other workers from topping up the queue while this one drains it.
+            await self._store.depth.acquire_lease(queue, self._holder, LEASE_SECONDS)
+            await self._policies.clean_rejected()
             return
-        surplus, messages = await self._top_up(consumer.queue)
-        if surplus:
+        if not await self._is_responsible(consumer):
+            self._forget(queue)
+            return
+        surplus, messages = await self._top_up(queue, consumer)
+        if messages:
+            await self._probe(consumer)
+        if surplus and not self._policies.is_restricted(queue):
             await self._remove_surplus(consumer, surplus, messages)
-            self._drifts.pop(consumer.queue, None)
+            self._drifts.pop(queue, None)
+
+    def _forget(self, queue: str) -> None:
+        self._drifts.pop(queue, None)
+        self._top_ups.pop(queue, None)
+
+    async def _probe(self, consumer: QueueConsumer) -> None:
+        """Check for a full queue. A burst can overshoot the limit and leave no shortfall."""
+        attempt = consumer.oldest_attempt
+        if attempt is not None and await self._policies.probe(Notification(attempt, runs=0)):
+            consumer.offset_probe()
 
     async def _reconcile_unconsumed(self, consumed: Collection[str]) -> None:
         if not self._notifier.listener.is_leader():
             return
         queues = {queue.name for queue in await self._store.queues.list(count_waiting=False)}.difference(consumed)
-        for queue, depth in (await self._notifier.depths(queues)).items():
+        depths = await self._notifier.depths(queues)
+        # Notifications may also have expired before this worker started.
+        if not self._has_cleaned or not all(depth.consumers for depth in depths.values()):
+            await self._policies.clean_rejected()
+            self._has_cleaned = True
+        for queue, depth in depths.items():
             if depth.consumers:
-                self._drifts.pop(queue, None)
-            else:
+                self._forget(queue)
+                continue
+            if not self._policies.is_restricted(queue):
                 await self._top_up(queue)
+            if self._policies.is_restricted(queue):
+                self._forget(queue)
+                await self._policies.drain(queue)
 
     async def _is_responsible(self, consumer: QueueConsumer) -> bool:
         """Return `True` if the pool has a backlog and this process holds the lease."""
@@ -104,7 +162,7 @@ class DepthReconciler:
             return False
         return await self._store.depth.acquire_lease(consumer.queue, self._holder, LEASE_SECONDS)
 
-    async def _top_up(self, queue: str) -> tuple[int, int]:
+    async def _top_up(self, queue: str, consumer: QueueConsumer | None = None) -> tuple[int, int]:
         """Publish any lasting shortfall, and return the lasting surplus and the depth.
 
         The broker and the store cannot be read atomically, so only the drift that two
@@ -113,29 +171,49 @@ class DepthReconciler:
         if self._clock.monotonic() < self._count_at.get(queue, 0.0):
             return 0, 0
         previous = self._drifts.pop(queue, 0)
-        sample = await self._sample(queue)
+        sample = await self._sample(queue, consumer)
         if sample is None:
             return 0, 0
         self._drifts[queue] = sample.drift
         tolerance = TOLERANCE * sample.startable
         surplus = min(sample.drift, previous)
         shortfall = min(-sample.drift, -previous)
+        if sample.drift < 0:
+            await self._policies.clean_rejected()
         if shortfall > tolerance and sample.messages < MAX_DEPTH:
             limit = min(shortfall, round(MESSAGES_PER_SECOND * INTERVAL), MAX_DEPTH - sample.messages)
-            attempts = await self._store.depth.list_due(queue, offset=sample.messages, limit=limit)
-            self._publisher.put(map(Notification, attempts))
-            self._drifts[queue] += len(attempts)
+            self._drifts[queue] = sample.drift + await self._publish_shortfall(queue, sample, limit)
         return (surplus if surplus > tolerance else 0), sample.messages
 
-    async def _sample(self, queue: str) -> _Sample | None:
+    async def _publish_shortfall(self, queue: str, sample: _Sample, limit: int) -> int:
+        """Publish notifications unless that has proved futile, and return their number."""
+        last = self._top_ups.get(queue)
+        lost = last.lost_before + 1 if last is not None and last.is_lost(sample) else 0
+        if lost >= MAX_LOST_TOP_UPS:
+            self._policies.restrict(queue, VANISHING)
+        if self._policies.is_restricted(queue):
+            return 0
+        attempts = await self._store.depth.list_due(queue, offset=sample.messages, limit=limit)
+        if attempts:
+            # After a recent restriction, a single lost top-up is enough evidence.
+            lost_before = MAX_LOST_TOP_UPS if queue in self._policies.causes else lost
+            self._top_ups[queue] = _TopUp(sample, len(attempts), lost_before)
+            self._publisher.put(map(Notification, attempts[:-1]))
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                await self._publisher.is_idle.wait()
+            await self._policies.probe(Notification(attempts[-1]))  # The top-up itself may have filled the queue.
+        return len(attempts)
+
+    async def _sample(self, queue: str, consumer: QueueConsumer | None) -> _Sample | None:
         depth = (await self._notifier.depths([queue])).get(queue)
         if depth is None:
             return None
         messages = depth.messages + self._publisher.count_buffered(queue)
+        received = 0 if consumer is None else consumer.received
         started_at = self._clock.monotonic()
         startable = await self._store.depth.count_startable(queue)
         self._count_at[queue] = started_at + (self._clock.monotonic() - started_at) / MAX_COUNTING_SHARE
-        return _Sample(messages, startable)
+        return _Sample(messages, startable, depth.consumers, received)
 
     async def _remove_surplus(self, consumer: QueueConsumer, surplus: int, messages: int) -> None:
         jobs_before = consumer.job_messages
@@ -154,6 +232,6 @@ class DepthReconciler:
                 return
             # A fast pool moves through the queue by itself.
             step = max(quota - (consumer.attempts_ended - ended), 0)
-        sample = await self._sample(consumer.queue)
+        sample = await self._sample(consumer.queue, consumer)
         if sample is not None:
             consumer.discard(min(surplus - (consumer.job_messages - jobs_before), sample.drift))

@@ -8,6 +8,7 @@ that it announces, which is more than one if a burst has exhausted the budget.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -15,14 +16,24 @@ from typing import NamedTuple
 
 from aiormq import Channel
 from aiormq.abc import AbstractChannel, DeliveredMessage
+from aiormq.exceptions import DeliveryError
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel, describe_close, on_close
+from actorjobs._brokers.rabbitmq.connection import (
+    BrokerLimitReached,
+    Connection,
+    call_driver,
+    close_channel,
+    describe_close,
+    on_close,
+)
 from actorjobs._brokers.rabbitmq.declaration import Declarer
-from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, delay_to_units
+from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, Topology, delay_to_units
 from actorjobs._model.claims import NextAttempt
 from actorjobs.errors import BrokerUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
+
+logger = logging.getLogger("actorjobs.broker")
 
 MESSAGE_TYPE = "actorjobs.notification"
 MAX_DIGITS = 9
@@ -83,6 +94,7 @@ class Publisher:
         """Whether a memory or disk alarm has blocked the connection."""
         self._rejection = ""
         self._rejected_at = -REJECTION_SECONDS
+        self._declare_at = 0.0
 
     @property
     def last_error(self) -> str | None:
@@ -166,8 +178,8 @@ class Publisher:
                 closed = on_close(channel, self._has_pending.set)
             batch = self._take_batch()
             for queue in {notification.attempt.queue for notification in batch} - declared:
-                await self._declarer.queue(connection, queue)
-                declared.add(queue)
+                if await self._try_declare(connection, queue):
+                    declared.add(queue)
             with suppress_instrumentation():
                 try:
                     await call_driver(self._publish(channel, batch))
@@ -184,6 +196,21 @@ class Publisher:
         self._rejection = f"RabbitMQ rejected a notification: {describe_close(closed)}"
         self._rejected_at = time.monotonic()
         raise BrokerUnavailable(self._rejection)
+
+    async def _try_declare(self, connection: Connection, queue: str) -> bool:
+        """Declare a work queue, without letting a queue limit affect the other queues."""
+        if time.monotonic() < self._declare_at:
+            return False
+        try:
+            await self._declarer.queue(connection, queue)
+        except BrokerLimitReached as error:
+            if self.last_error is None:
+                logger.warning("Queue %s: Cannot publish notifications: %s", queue, error)
+            self._rejection = str(error)
+            self._rejected_at = time.monotonic()
+            self._declare_at = self._rejected_at + REJECTION_SECONDS / 2
+            return False
+        return True
 
     def _take_batch(self) -> list[Notification]:
         batch = [self._buffer.popleft() for _ in range(min(len(self._buffer), BATCH_SIZE))]
@@ -204,22 +231,43 @@ class Publisher:
         assert isinstance(channel, Channel)  # The abstract class omits `wait`.
         for index, (attempt, runs, units) in enumerate(batch, 1):
             exchange, key = self._declarer.topology.route(attempt.queue, units)
-            properties = Basic.Properties(
-                message_type=MESSAGE_TYPE,
-                message_id=attempt.run_id,
-                headers={
-                    "actorjobs-job": attempt.job,
-                    "actorjobs-run-id": attempt.run_id,
-                    "actorjobs-attempt": attempt.attempt,
-                },
-                # RabbitMQ 4.3 treats a missing priority as 4, which would overtake the
-                # job messages from aio-pika, whose default is 0.
-                priority=0,
-            )
+            properties = _build_properties(attempt)
             await channel.basic_publish(
                 b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=index == len(batch)
             )
             self.published += 1
+
+
+async def publish_confirmed(connection: Connection, topology: Topology, notification: Notification) -> bool:
+    """Publish a notification without a delay, and return `False` if RabbitMQ nacks it."""
+    name = topology.work_queue(notification.attempt.queue)
+    properties = _build_properties(notification.attempt)
+    channel = await connection.channel(confirms=True)
+    try:
+        with suppress_instrumentation():
+            await call_driver(channel.basic_publish(b"%d" % notification.runs, routing_key=name, properties=properties))
+    except BrokerUnavailable as error:
+        if isinstance(error.__cause__, DeliveryError):
+            return False
+        raise
+    finally:
+        await close_channel(channel)
+    return True
+
+
+def _build_properties(attempt: NextAttempt) -> Basic.Properties:
+    return Basic.Properties(
+        message_type=MESSAGE_TYPE,
+        message_id=attempt.run_id,
+        headers={
+            "actorjobs-job": attempt.job,
+            "actorjobs-run-id": attempt.run_id,
+            "actorjobs-attempt": attempt.attempt,
+        },
+        # RabbitMQ 4.3 treats a missing priority as 4, which would overtake the
+        # job messages from aio-pika, whose default is 0.
+        priority=0,
+    )
 
 
 def parse_notification(queue: str, message: DeliveredMessage) -> Notification | None:

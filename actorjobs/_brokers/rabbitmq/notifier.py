@@ -11,13 +11,23 @@ from random import Random
 from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
-from actorjobs._brokers.notifier import BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
-from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, Session, Work, connect_first
+from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
+from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
+from actorjobs._brokers.rabbitmq.connection import (
+    BrokerLimitReached,
+    ChannelRejected,
+    Connection,
+    Session,
+    Work,
+    connect_first,
+    is_capacity_limit,
+)
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists, fetch_depths
 from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.notifications import Publisher
+from actorjobs._brokers.rabbitmq.policies import PolicyMonitor
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.claims import NextAttempt
@@ -63,7 +73,10 @@ class RabbitNotifier(Notifier):
         self.topology = Topology(namespace)
         self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
         self._publisher = Publisher(self._declarer)
-        self._reconciler = DepthReconciler(store=store, notifier=self, publisher=self._publisher, clock=clock)
+        self._policies = PolicyMonitor(topology=self.topology, connection=lambda: self._usable_connection, clock=clock)
+        self._reconciler = DepthReconciler(
+            store=store, notifier=self, publisher=self._publisher, policies=self._policies, clock=clock
+        )
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
         self._publishing = self._create_session("publish", self._publish)
@@ -86,7 +99,18 @@ class RabbitNotifier(Notifier):
             for consumer in self._consumers.values()
             if consumer.last_error is not None
         }
+        errors |= _key_by_component(self._policies.causes)
         return {**super().health, **errors}
+
+    @property
+    def local_errors(self) -> Mapping[str, str]:
+        # A session's health includes the duration of the outage, which changes every second.
+        stable = {f"broker {session.role}": session.last_error for session in (self._publishing, self._consuming)}
+        return {
+            component: stable.get(component) or error
+            for component, error in self.health.items()
+            if component.startswith(POLICY_COMPONENT) or is_capacity_limit(error)
+        }
 
     @property
     def connection(self) -> AbstractConnection | None:
@@ -135,6 +159,7 @@ class RabbitNotifier(Notifier):
                 notifier=self,
                 publisher=self._publisher,
                 intake=self._intake,
+                policies=self._policies,
                 clock=self._clock,
             )
             for queue in queues
@@ -158,12 +183,13 @@ class RabbitNotifier(Notifier):
 
     def notify(self, queue: str, attempts: Sequence[NextAttempt], delay: float = 0.0) -> None:
         consumer = self._consumers.get(queue)
+        is_restricted = self._policies.is_restricted(queue)
         if consumer is None or delay > 0:
-            self._publisher.announce(attempts, delay)
+            self._publisher.announce(attempts, delay, share=is_restricted)
         else:
             # A fast pool would finish the runs before separate messages could show them.
             unannounced = [attempt for attempt in attempts if not consumer.hold_for(attempt)]
-            self._publisher.announce(unannounced, share=consumer.is_fast)
+            self._publisher.announce(unannounced, share=consumer.is_fast or is_restricted)
         self._notify_via_store = self._usable_connection is None
         super().notify(queue, attempts, delay)
 
@@ -193,17 +219,26 @@ class RabbitNotifier(Notifier):
                     return {names[name]: depth for name, depth in (await fetch_depths(connection, names)).items()}
         return {}
 
-    async def info(self, queues: Sequence[str]) -> BrokerInfo:
+    async def info(self, queues: Sequence[str], *, scan: bool = False) -> BrokerInfo:
+        with suppress(BrokerUnavailable, TopologyMismatch):  # The result appears in `health`.
+            await self._publishing.wait_for_first_attempt()
         async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
             existing = [queue for queue in queues if await exists(connection, self.topology.work_queue(queue))]
             differences = await self._declarer.verify(connection, existing)
             rejected = await fetch_depths(connection, [self.topology.rejected])
+            is_blocked = await connection.has_alarm()
+            causes: dict[str, str] = {}
+            notifications = 0
+            if scan and not is_blocked:
+                with suppress(ChannelRejected):
+                    notifications = await scan_rejected(connection, self.topology, causes.setdefault, remove=False)
             return BrokerInfo(
                 version=connection.version,
                 differences=[str(difference) for difference in differences],
                 rejected_queue=self.topology.rejected,
-                rejected=sum(depth.messages for depth in rejected.values()),
-                is_blocked=await connection.has_alarm(),
+                rejected=max(sum(depth.messages for depth in rejected.values()) - notifications, 0),
+                policies=_key_by_component(causes),
+                is_blocked=is_blocked,
             )
 
     @property
@@ -218,8 +253,11 @@ class RabbitNotifier(Notifier):
     async def _consume(self, connection: Connection) -> None:
         """Consume each queue in its own task, until one task loses the connection."""
         await self._declarer.shared(connection)
-        for queue in self._consumers:
-            await self._declarer.queue(connection, queue)
+        for consumer in self._consumers.values():
+            try:
+                await self._declarer.queue(connection, consumer.queue)
+            except BrokerLimitReached as error:  # The queues that exist can still be consumed.
+                self._report(consumer, error)
         logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
@@ -235,7 +273,7 @@ class RabbitNotifier(Notifier):
         """Redeclare the shared queues periodically, in case they have been deleted."""
         while True:
             await self._clock.sleep(REDECLARE_INTERVAL)
-            with suppress(TopologyMismatch):
+            with suppress(TopologyMismatch, BrokerLimitReached):
                 await self._declarer.shared(connection)
 
     async def _keep_consuming(self, connection: Connection, consumer: QueueConsumer) -> None:
@@ -244,6 +282,8 @@ class RabbitNotifier(Notifier):
         In the meantime, the queue's runs are found by polling.
         """
         while True:
+            if is_capacity_limit(consumer.last_error or "") and not await self._redeclare(connection, consumer):
+                continue  # Consuming would replace the reason with "not found".
             try:
                 await consumer.consume(connection)
             except ChannelAccessRefused as error:
@@ -252,16 +292,25 @@ class RabbitNotifier(Notifier):
                 await self._back_off(consumer, error, RETRY_DELAY)
                 await self._redeclare(connection, consumer)
 
-    async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> None:
+    async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> bool:
         try:
             await self._declarer.shared(connection)
             await self._declarer.queue(connection, consumer.queue)
-        except TopologyMismatch as error:
+        except (TopologyMismatch, BrokerLimitReached) as error:
             await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
+            return False
+        return True
 
     async def _back_off(self, consumer: QueueConsumer, error: Exception, seconds: float) -> None:
+        self._report(consumer, error)
+        await self._clock.sleep(self._random.uniform(seconds / 2, seconds))
+
+    def _report(self, consumer: QueueConsumer, error: Exception) -> None:
         message = f"Cannot consume from RabbitMQ: {error}"
         if consumer.last_error != message:
             logger.warning("Queue %s: %s", consumer.queue, message)
         consumer.last_error = message
-        await self._clock.sleep(self._random.uniform(seconds / 2, seconds))
+
+
+def _key_by_component(causes: Mapping[str, str]) -> dict[str, str]:
+    return {f"{POLICY_COMPONENT} on queue {queue}": cause for queue, cause in causes.items()}

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
+from actorjobs._brokers.notifier import POLICY_COMPONENT
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._engine.events import Subscriber
@@ -247,7 +248,11 @@ class _WorkerProcess:
             return status
 
     def _is_ready(self) -> bool:
-        return self._is_started and not self._is_draining and not self._runtime.health
+        return self._is_started and not self._is_draining and self._is_healthy()
+
+    def _is_healthy(self) -> bool:
+        # A broker policy affects no run and may be permanent, so it must not block a rollout.
+        return all(component.startswith(POLICY_COMPONENT) for component in self._runtime.health)
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
@@ -295,7 +300,7 @@ class _WorkerProcess:
         idle_checks = 0
         # Wait longer while the runtime is unhealthy. An actor that cannot start then
         # has time to fail permanently, which is reflected in the exit status.
-        while not self._stop.is_set() and idle_checks < (UNHEALTHY_IDLE_CHECKS if self._runtime.health else 3):
+        while not self._stop.is_set() and idle_checks < (3 if self._is_healthy() else UNHEALTHY_IDLE_CHECKS):
             try:
                 if not await wait_for_event(self._stop, IDLE_CHECK_INTERVAL if self._options.burst else None):
                     idle_checks = idle_checks + 1 if self._is_done() else 0

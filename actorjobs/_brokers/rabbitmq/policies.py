@@ -1,0 +1,157 @@
+"""Detect RabbitMQ policies that keep a work queue from holding its backlog.
+
+Under `message-ttl`, `max-length`, or `max-length-bytes`, a backlog's notifications would
+flood the rejected-messages queue or leave no room for published jobs. AMQP does not
+expose policies, so they are inferred from their effects. The queue is then *restricted*,
+which means that it is drained instead of topped up.
+
+A restriction expires, because only a new backlog can show that the policy is gone. It is
+extended for as long as that trial could displace published jobs or rejected messages.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from actorjobs._brokers.notifier import POLICY_ADVICE
+from actorjobs._brokers.rabbitmq.cleanup import OVERFLOWING, remove_notifications, scan_rejected
+from actorjobs._brokers.rabbitmq.connection import Connection
+from actorjobs._brokers.rabbitmq.declaration import fetch_depths
+from actorjobs._brokers.rabbitmq.notifications import Notification, publish_confirmed
+from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._support.clock import Clock
+from actorjobs.errors import BrokerUnavailable
+
+logger = logging.getLogger("actorjobs.broker")
+
+INITIAL_BACKOFF = 60.0
+MAX_BACKOFF = 3600.0
+BACKOFF_FACTOR = 4
+TRIAL_SECONDS = 30.0
+"""The time for which an expired restriction is still reported, in case it recurs."""
+
+FULL = "RabbitMQ rejects this queue's messages because of a max-length or max-length-bytes policy."
+VANISHING = (
+    "This queue's notifications keep disappearing from RabbitMQ, probably because of a message-ttl or max-length "
+    "policy."
+)
+
+
+class _Backoff(NamedTuple):
+    seconds: float = 0.0
+    ends_at: float = -math.inf
+
+    def restart(self, now: float) -> _Backoff:
+        seconds = min(self.seconds * BACKOFF_FACTOR or INITIAL_BACKOFF, MAX_BACKOFF)
+        return _Backoff(seconds, now + seconds)
+
+
+class PolicyMonitor:
+    """A worker's record of restricted queues, and the checks that find them.
+
+    The checks raise `BrokerUnavailable` or `ChannelRejected` if a request fails.
+    """
+
+    def __init__(self, *, topology: Topology, connection: Callable[[], Connection | None], clock: Clock) -> None:
+        """Create the monitor. `connection()` returns the publishing connection, if open."""
+        self._topology = topology
+        self._get_connection = connection
+        self._clock = clock
+        self._restrictions: dict[str, _Backoff] = {}
+        self._causes: dict[str, str] = {}
+        self._scan_backoff = _Backoff()
+        self._is_scanning = False
+        self._clean_depths: dict[str, int] = {}
+        """The depth of each RabbitMQ queue after its last scan that removed nothing."""
+
+    @property
+    def causes(self) -> dict[str, str]:
+        """The cause of each current or recent restriction, by queue."""
+        since = self._clock.monotonic() - TRIAL_SECONDS
+        return {queue: cause for queue, cause in self._causes.items() if self._restrictions[queue].ends_at > since}
+
+    def is_restricted(self, queue: str) -> bool:
+        return queue in self._restrictions and self._clock.monotonic() < self._restrictions[queue].ends_at
+
+    def restrict(self, queue: str, cause: str) -> None:
+        """Restrict a queue, for longer each time."""
+        if self.is_restricted(queue):
+            return
+        if queue not in self.causes:
+            logger.warning("Queue %s: %s %s", queue, cause, POLICY_ADVICE)
+        self._restrictions[queue] = self._restrictions.get(queue, _Backoff()).restart(self._clock.monotonic())
+        self._causes[queue] = cause
+        self._scan_backoff = _Backoff()
+
+    def extend(self, queue: str) -> None:
+        """Restart the timer of a queue's current restriction, if it has one."""
+        if self.is_restricted(queue):
+            seconds = self._restrictions[queue].seconds
+            self._restrictions[queue] = _Backoff(seconds, self._clock.monotonic() + seconds)
+
+    async def probe(self, notification: Notification) -> bool:
+        """Publish one notification, or restrict its queue if it is full.
+
+        Returns:
+            Whether the notification was stored.
+        """
+        queue = notification.attempt.queue
+        # A queue without a leader also nacks, but it reports no messages.
+        for _ in range(2):
+            if await publish_confirmed(self._connection, self._topology, notification):
+                return True
+            if not await self._fetch_depth(self._topology.work_queue(queue)):
+                return False
+        self.restrict(queue, FULL)
+        return False
+
+    async def clean_rejected(self) -> None:
+        """Remove dead-lettered notifications, and restrict the queues that dropped them."""
+        if self._is_scanning or self._clock.monotonic() < self._scan_backoff.ends_at:
+            return
+        self._is_scanning = True
+        try:
+            await self._clean_rejected()
+        finally:
+            self._is_scanning = False
+
+    async def _clean_rejected(self) -> None:
+        name = self._topology.rejected
+        depth = await self._fetch_depth(name)
+        for queue, cause in self._causes.items():
+            if depth and cause == OVERFLOWING:  # The same policy may cover the rejected messages.
+                self.extend(queue)
+        if depth in (0, self._clean_depths.get(name)):
+            return
+        self._clean_depths.pop(name, None)
+        remaining = depth
+        while remaining > 0 and (
+            removed := await scan_rejected(self._connection, self._topology, self.restrict, remove=True)
+        ):
+            remaining -= removed
+        if remaining < depth:
+            return
+        self._clean_depths[name] = depth
+        if not self.causes:  # These are real rejections, which a scan briefly hides from operators.
+            self._scan_backoff = self._scan_backoff.restart(self._clock.monotonic())
+
+    async def drain(self, queue: str) -> None:
+        """Make room for published jobs in a queue that has no consumer."""
+        name = self._topology.work_queue(queue)
+        depth = await self._fetch_depth(name)
+        if depth > 1 and depth != self._clean_depths.get(name):
+            removed = await remove_notifications(self._connection, name)
+            self._clean_depths[name] = 0 if removed else depth
+
+    async def _fetch_depth(self, name: str) -> int:
+        return sum(depth.messages for depth in (await fetch_depths(self._connection, [name])).values())
+
+    @property
+    def _connection(self) -> Connection:
+        connection = self._get_connection()
+        if connection is None:
+            raise BrokerUnavailable("The publishing connection is unavailable.")
+        return connection
