@@ -374,7 +374,11 @@ BROKER = [
         rates(catalog.SENT, MESSAGING_DESTINATION_NAME, ERROR_TYPE),
         unit="ops",
     ),
-    graph("Runs in the store", "The number of runs, by state", levels(catalog.QUEUE_DEPTH, QUEUED_STATE)),
+    graph(
+        "Runs by state",
+        "The runs in the store, and an estimate of the unrecorded jobs in RabbitMQ",
+        levels(catalog.QUEUE_DEPTH, QUEUED_STATE),
+    ),
     graph(
         "Failing worker components",
         "For the cause, check the workers' logs or run `actorjobs doctor`",

@@ -28,6 +28,14 @@ spec:
         # The target number of busy slots, out of 10 per worker. Without it, KEDA would scale down while all workers are
         # busy.
         targetValue: "8"
+    - type: metrics-api
+      authenticationRef: {name: actorjobs-api}
+      metadata:
+        url: http://actorjobs-web.default.svc/ops/jobs/api/v1/queues
+        authMode: bearer
+        valueLocation: '#(name=="default").unrecorded'
+        # The target number of published jobs per worker that are still in RabbitMQ.
+        targetValue: "50"
 ---
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication

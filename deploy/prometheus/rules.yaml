@@ -137,8 +137,11 @@ groups:
         annotations:
           summary: "{{ or $labels.instance $labels.service_instance_id }} has no connection to RabbitMQ"
           action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
+      # A broker policy affects no run, and may be impossible to remove.
       - alert: ActorjobsComponentFailing
-        expr: max by (instance, service_instance_id, actorjobs_worker_component) (actorjobs_worker_errors) > 0
+        expr: >-
+          max by (instance, service_instance_id, actorjobs_worker_component) (
+            actorjobs_worker_errors{actorjobs_worker_component!~"broker policy.*"}) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
