@@ -167,7 +167,7 @@ def test_keda_triggers_match_the_api() -> None:
         [item_type] = get_args(endpoint.response_type)
         fields += re.fullmatch(r'#\(name=="default"\)\.(\w+)', trigger["metadata"]["valueLocation"]).groups()
         assert fields[-1] in item_type.__dataclass_fields__
-    assert fields == ["ready", "running"]
+    assert fields == ["ready", "running", "unrecorded"]
 
 
 def test_keda_rabbitmq_trigger_matches_the_topology() -> None:
