@@ -79,7 +79,7 @@ nav:
           - docs/jobs/dispatch.md
           - docs/jobs/transactions.md
           - docs/jobs/publish.md
-          - docs/jobs/events.md
+          - docs/jobs/consume-events.md
           - docs/jobs/retries.md
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md

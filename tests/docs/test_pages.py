@@ -26,7 +26,7 @@ PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(RO
 QUICK = {"docs/jobs/define.md"}
 """Pages with only Python blocks. The others run under `scripts/test --all`."""
 NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
-NEEDS_RABBITMQ = ("docs/jobs/events.md", "docs/jobs/publish.md", "docs/production/rabbitmq.md")
+NEEDS_RABBITMQ = ("docs/jobs/consume-events.md", "docs/jobs/publish.md", "docs/production/rabbitmq.md")
 """Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
 NEEDS_S3 = "docs/recipes/claim-check.md"
 NEEDS_POSTGRES_SERVER = (
