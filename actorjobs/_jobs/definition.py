@@ -33,6 +33,9 @@ from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
 DEFAULT_RETRY: Final = Retry()
 
+_NO_ARGUMENTS = ("[]", "null")
+"""The payloads that some publishers send instead of `{}`."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Definition(JobSignature):
@@ -126,11 +129,13 @@ class Definition(JobSignature):
         if constructor_args_json is not None:
             self.constructor_args(constructor_args_json)
         if version == RAW_VERSION:
-            if json_text in ("[]", "null") and self.payload.fields is not None:  # A publisher sent no arguments.
+            if json_text in _NO_ARGUMENTS and self.payload.fields is not None:
                 json_text = "{}"
             return self.payload.codec.decode(json_text, by_alias=None, by_name=None)
         if version is not None and version != self.version:
             json_text = self._upcast(json_text, version)
+        if json_text in _NO_ARGUMENTS and self.payload.fields == ():
+            json_text = "{}"
         return self.payload.codec.decode(json_text)
 
     def _upcast(self, json_text: str, version: int) -> str:

@@ -526,6 +526,13 @@ class Envelope(BaseModel):
         return parse_trace_id(self.traceparent)
 
 
+class ReceivedEnvelope(Envelope):
+    """An envelope that was built from a job message."""
+
+    body_digest: str = Field(exclude=True, repr=False)
+    """A hash of the payload as it was sent. Its first character identifies the format."""
+
+
 @frozen
 class Accepted:
     """The result of dispatching an envelope.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from functools import partial
 from hashlib import sha256
 from typing import Any, get_args
 
@@ -24,7 +23,7 @@ from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate
-from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, Run, is_run_id, new_id, new_traceparent
+from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
     ActorJobsError,
@@ -52,7 +51,8 @@ class JobRecorder:
         self._registry = services.registry
         self._clock = services.clock
         self._store = services.store
-        self._middleware = services.hooks.dispatch_middleware
+        # As the innermost middleware, the check sees the envelope as it is stored.
+        self._middleware: list[DispatchMiddleware] = [*services.hooks.dispatch_middleware, self._check_run_id]
         self._pipeline = pipeline
         self._queues = queues
 
@@ -70,17 +70,15 @@ class JobRecorder:
             with within_trace_of(message.text_headers):
                 envelope = self._build_envelope(queue, message)
                 with tenant(envelope.tenant):
-                    await self._dispatch_with_retries(envelope, message)
+                    await self._dispatch_with_retries(envelope)
         finally:
             external_publisher.reset(token)
 
-    async def _dispatch_with_retries(self, envelope: Envelope, message: JobMessage) -> None:
-        # As the innermost middleware, the check sees the envelope as it is stored.
-        middleware: list[DispatchMiddleware] = [*self._middleware, partial(self._verify_duplicate, message)]
+    async def _dispatch_with_retries(self, envelope: Envelope) -> None:
         for number in range(1, MAX_TRIES + 1):
             try:
                 async with asyncio.timeout(RECORD_TIMEOUT):
-                    await guard_cancellation(self._pipeline.accept(envelope, middleware=middleware))
+                    await guard_cancellation(self._pipeline.accept(envelope, middleware=self._middleware))
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
@@ -93,56 +91,30 @@ class JobRecorder:
             else:
                 return
 
-    async def _verify_duplicate(self, message: JobMessage, envelope: Envelope, call_next: DispatchNext) -> Accepted:
-        """Check that a message with the ID or key of an existing run has its payload too."""
-        try:
-            accepted = await call_next(envelope)
-        except IdempotencyConflict as conflict:
-            if not self._has_payload(await self._get_run(conflict.run_id), envelope, message):
-                raise
-            return Accepted(run_id=conflict.run_id, existing=True)
+    async def _check_run_id(self, envelope: Envelope, call_next: DispatchNext) -> Accepted:
+        """Check that a message with the ID of an existing run is really a duplicate."""
+        accepted = await call_next(envelope)
         if not accepted.existing or accepted.run_id != envelope.id:
             return accepted
-        run = await self._get_run(envelope.id)
+        try:
+            run = await self._store.runs.get(envelope.id)
+            has_payload = await self._store.runs.has_payload(envelope)
+        except RunNotFound:
+            raise StoreUnavailable(f"Run {envelope.id} was deleted while a message was compared with it.") from None
+        if run.missing_key is not None:
+            raise missing_key_error(run.missing_key)
         definition = self._registry.jobs.get(envelope.job)
         if run.tenant != envelope.tenant or run.job not in (envelope.job, *(definition.aliases if definition else ())):
             raise InvalidOption(
                 "The actorjobs-run-id header is the ID of a run of another job or tenant. Use a new ID."
             )
-        if not self._has_payload(run, envelope, message) and not await self._is_replaced(run, message):
+        if not has_payload:
             raise IdempotencyConflict(
                 f"The actorjobs-run-id header is the ID of run {run.id}, which has a different payload. "
                 "Use a new ID for new work.",
                 run_id=run.id,
             )
         return accepted
-
-    async def _get_run(self, run_id: str) -> Run:
-        try:
-            run = await self._store.runs.get(run_id)
-        except RunNotFound:
-            raise StoreUnavailable(f"Run {run_id} was deleted while a message was compared with it.") from None
-        if run.missing_key is not None:
-            raise missing_key_error(run.missing_key)
-        return run
-
-    async def _is_replaced(self, run: Run, message: JobMessage) -> bool:
-        """Return `True` if `Unique` has overwritten the payload that a `Producer` sent."""
-        return message.is_from_producer and any(
-            entry.event == "replaced" for entry in await self._store.runs.history(run.id)
-        )
-
-    def _has_payload(self, run: Run, envelope: Envelope, message: JobMessage) -> bool:
-        """Return `True` if the run has this payload, apart from generated defaults."""
-        definition = self._registry.jobs.get(envelope.job)
-        stored, received = run.payload, envelope.payload
-        if definition is not None and envelope.version == definition.version and not message.is_from_producer:
-            if run.version == RAW_VERSION:  # The first delivery preceded the job's deployment.
-                received = _parse_body(None, message.body)
-            else:
-                first, second = (definition.encode_payload(_parse_body(definition, message.body)) for _ in range(2))
-                stored, received = _mask(stored, first, second), _mask(received, first, second)
-        return _is_same_json(stored, received) and _is_same_json(run.constructor_args, envelope.constructor_args)
 
     def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
         message.check_headers()
@@ -161,7 +133,9 @@ class JobRecorder:
             fields["tracestate"] = tracestate.with_member(fields.get("tracestate"), tracestate.Member(relation))
         current_version = None if definition is None else definition.version
         is_raw = producer_options is None and message_fields.get("version") in (None, current_version)
-        payload, is_valid = _read_payload(definition, message.body, fields.get("version", 1), is_raw=is_raw)
+        sent = codec.parse(message.body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
+        fields["body_digest"] = _digest(sent, producer_options)
+        payload, is_valid = _read_payload(definition, sent, fields.get("version", 1), is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION
         if definition is None and producer_options is None:
@@ -181,7 +155,7 @@ class JobRecorder:
             fields["id"] = message.run_id if "actorjobs-run-id" in message.headers else new_id()
         fields.update(queue=queue, payload=payload)
         try:
-            envelope = Envelope(**fields)
+            envelope = ReceivedEnvelope(**fields)
         except ValidationError:
             raise InvalidOption(f"The {OPTIONS_HEADER} header has an option of the wrong type.") from None
         if producer_options is not None:
@@ -228,8 +202,10 @@ def _read_fields(message: JobMessage) -> dict[str, Any]:
 
 
 def _to_key(message_id: str) -> str:
-    """Return the idempotency key for a message ID, which may contain control characters."""
-    return message_id if message_id.isprintable() else sha256(message_id.encode()).hexdigest()
+    """Return the idempotency key for a message ID, which may be binary."""
+    return (
+        message_id if message_id.isprintable() and len(message_id) <= 255 else sha256(message_id.encode()).hexdigest()
+    )
 
 
 def _check_allowed(name: str, queue: Queue, job_names: set[str], tenant_name: str | None) -> None:
@@ -248,17 +224,25 @@ def _replaces_duplicates(fields: Mapping[str, Any]) -> bool:
     return unique.get("on_conflict") == "replace"
 
 
-def _read_payload(definition: Definition | None, body: bytes, version: int, *, is_raw: bool) -> tuple[Any, bool]:
+def _digest(payload: object, producer_options: Mapping[str, Any] | None) -> str:
+    """Hash what was sent. Only a `Producer` sends defaults, so its format is marked."""
+    arguments = (producer_options or {}).get("constructor_args") or None
+    content = orjson.dumps([payload, arguments], option=orjson.OPT_SORT_KEYS)
+    return ("r" if producer_options is None else "p") + sha256(content).hexdigest()[:24]
+
+
+def _read_payload(definition: Definition | None, payload: Any, version: int, *, is_raw: bool) -> tuple[Any, bool]:
     """Return the payload to store, and `False` if it is known to be invalid.
 
     A raw payload uses aliases and is converted. Any other is already in the stored form.
 
     Raises:
-        PayloadInvalid: The body is not JSON that can be stored.
+        PayloadInvalid: The payload cannot be stored.
     """
-    payload = _parse_body(definition, body, is_raw=is_raw)
     if definition is None or version > definition.version:
         return payload, True
+    if is_raw and payload in ([], None) and definition.payload.fields is not None:
+        payload = {}  # PHP encodes an empty map as [], and Go as null.
     try:
         if is_raw:
             return definition.encode_payload(payload), True
@@ -269,33 +253,9 @@ def _read_payload(definition: Definition | None, body: bytes, version: int, *, i
     return payload, _is_valid(definition, payload, version)
 
 
-def _parse_body(definition: Definition | None, body: bytes, *, is_raw: bool = True) -> Any:
-    payload = codec.parse(body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
-    # PHP encodes an empty map as [], and Go as null.
-    has_no_arguments = is_raw and payload in ([], None)
-    return {} if has_no_arguments and definition is not None and definition.payload.fields is not None else payload
-
-
 def _is_valid(definition: Definition, payload: object, version: int) -> bool:
     try:
         definition.decode_payload(codec.encode(payload), version=version)
     except PayloadInvalid:
         return False
     return True
-
-
-def _mask(value: Any, first: Any, second: Any) -> Any:
-    """Blank the parts of a value in which two encodings of one payload differ."""
-    if first == second:
-        return value
-    kinds = {type(value), type(first), type(second)}
-    if kinds == {dict}:
-        return {key: _mask(item, first.get(key), second.get(key)) for key, item in value.items()}
-    if kinds == {list} and len(value) == len(first) == len(second):
-        return list(map(_mask, value, first, second))
-    return value if kinds & {dict, list} else None
-
-
-def _is_same_json(*values: object) -> bool:
-    """Compare values as JSON, because `==` cannot tell `true` from `1`."""
-    return len({orjson.dumps(codec.decode(codec.encode(value)), option=orjson.OPT_SORT_KEYS) for value in values}) == 1

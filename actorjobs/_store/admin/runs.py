@@ -40,6 +40,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history, find_dispatcher_name
 from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor
+from actorjobs._store.sql.new_rows import fingerprint, is_same_payload
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
     Row,
@@ -112,6 +113,12 @@ class RunStore(Repository):
             After(id=row.depends_on_id, input_fields=from_json(row.input_fields)) for row in connection.execute(query)
         )
         return envelope.model_copy(update={"after": after}) if after else envelope
+
+    @reads
+    def has_payload(self, connection: Connection, envelope: Envelope) -> bool:
+        """Return whether the run with the envelope's ID was dispatched with its payload."""
+        row = self._context.fetch_run_row(connection, envelope.id)
+        return is_same_payload(row["fingerprint"] or fingerprint(row_to_envelope(row)), fingerprint(envelope))
 
     @reads
     def dispatched_by(self, connection: Connection, run_id: str) -> str | None:

@@ -21,7 +21,7 @@ from actorjobs._codec import LIMITS, decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partitions import parse_order_key
-from actorjobs._model.run import Envelope, is_run_id
+from actorjobs._model.run import Envelope, ReceivedEnvelope, is_run_id
 from actorjobs._store.schema.columns import EPOCH, NIL_ID, JsonText, LongText, ShortText, Traceparent, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -136,7 +136,8 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     row["payload"] = encode(envelope.payload)
     row["tenant"] = envelope.tenant or ""
     row["deduplication_key"] = envelope.deduplication_key or envelope.idempotency_key
-    row["fingerprint"] = None if envelope.idempotency_key is None else fingerprint(envelope, row["payload"])
+    is_compared = envelope.idempotency_key is not None or "body_digest" in fields
+    row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
     row["uniqueness_config"] = row["unique_digest"] = None
     unique = envelope.unique
     if unique is not None:
@@ -166,7 +167,19 @@ def fingerprint(envelope: Envelope, payload_json: str | None = None) -> str:
     """
     parts = [decode(payload_json or encode(envelope.payload)), decode(encode(envelope.constructor_args))]
     content = orjson.dumps(parts, option=orjson.OPT_SORT_KEYS)
-    return sha256(content).hexdigest()
+    return sha256(content).hexdigest() + (f":{envelope.body_digest}" if isinstance(envelope, ReceivedEnvelope) else "")
+
+
+def is_same_payload(first: str, second: str) -> bool:
+    """Compare two fingerprints, by what was sent if both came from similar messages.
+
+    A stored payload can lack ignored fields, and can include generated defaults.
+    """
+    first_stored, _, first_sent = first.partition(":")
+    second_stored, _, second_sent = second.partition(":")
+    return (
+        first_sent == second_sent if first_sent and first_sent[0] == second_sent[:1] else first_stored == second_stored
+    )
 
 
 def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, already_insert
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
-from actorjobs._store.sql.new_rows import NewRows, NewRun
+from actorjobs._store.sql.new_rows import NewRows, NewRun, is_same_payload
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.new_dependencies import (
@@ -295,7 +295,7 @@ class Admission:
         fingerprint = holder["fingerprint"] or ""
         if is_encrypted(fingerprint):
             return missing_key_error(parse_key_id(fingerprint))
-        if fingerprint != new[1]["fingerprint"]:
+        if not is_same_payload(fingerprint, new[1]["fingerprint"]):
             return IdempotencyConflict(
                 f"The idempotency key is already used by run {holder['id']} of {envelope.job}, which has a different "
                 "payload. Use a new key for new work.",

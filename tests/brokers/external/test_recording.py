@@ -129,19 +129,31 @@ async def test_repeated_id_is_dropped_only_with_the_same_payload(broker: Broker,
     assert all("different payload" in get_headers(message)["actorjobs-rejection-reason"] for message in rejected)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("header", ["actorjobs-run-id", "actorjobs-idempotency-key"])
-async def test_duplicates_are_compared_as_they_are_stored(broker: Broker, header: str) -> None:
+async def test_duplicates_are_compared_as_they_were_sent(broker: Broker, any_url: str, header: str) -> None:
     async def capitalize(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
-        lines = [line | {"item": line["item"].upper()} for line in envelope.payload["lines"]]
+        lines = [line | {"item": line["item"].upper() + str(uuid4())} for line in envelope.payload["lines"]]
         return await call_next(envelope.model_copy(update={"payload": {"lines": lines}, "tenant": "acme"}))
 
     headers = {header: str(uuid4())}
     keys = aj.Keys(aj.Keys.generate())
-    async with broker.runtime(order, dispatch_middleware=[capitalize], encryption=keys) as worker:
+    async with broker.runtime(order, store=any_url, dispatch_middleware=[capitalize], encryption=keys) as worker:
         for count in (1, 2):
             await broker.publish(order.name, {"lines": [{"item": "tea" * 50_000}]}, headers=headers)
             assert len(await wait_until_recorded(worker, count)) == 1
-        await broker.publish(order.name, {"lines": [{"item": "coffee"}]}, headers=headers)
+        await broker.publish(order.name, {"lines": [{"item": "tea" * 50_000}], "ignored": 1}, headers=headers)
+        assert "different payload" in await broker.take_reason()
+
+
+@pytest.mark.parametrize("key", [None, "shared"])
+async def test_message_can_duplicate_a_direct_dispatch(broker: Broker, key: str | None) -> None:
+    async with broker.runtime(store) as worker:
+        run = await store.options(idempotency_key=key).dispatch(1)
+        headers = {"actorjobs-idempotency-key": key} if key else {"actorjobs-run-id": run.id}
+        await broker.publish(store.name, {"value": 1}, headers=headers)
+        assert len(await wait_until_recorded(worker, 1)) == 1
+        await broker.publish(store.name, {"value": 2}, headers=headers)
         assert "different payload" in await broker.take_reason()
 
 
