@@ -52,8 +52,9 @@ DUE_MARGIN_SECONDS = 0.001
 POLICY_COMPONENT = "broker policy"
 """The prefix of the health components that report a RabbitMQ policy on a queue."""
 POLICY_ADVICE = (
-    "Runs are unaffected, but autoscaling on RabbitMQ's queue depth does not work. Exempt the actorjobs queues from "
-    "the policy, or scale on the admin API or the actorjobs.queue.depth metric."
+    "Runs are unaffected, but published jobs can be dropped before they are recorded, and autoscaling on RabbitMQ's "
+    "queue depth does not work. Exempt the actorjobs queues from the policy, or scale on the admin API or the "
+    "actorjobs.queue.depth metric."
 )
 
 
@@ -460,12 +461,13 @@ class Notifier:
         """
         return {}
 
-    async def info(self, queues: Sequence[str], *, scan: bool = False) -> BrokerInfo | None:
+    async def info(self, queues: Sequence[str], *, scan: bool = False, probe: Sequence[str] = ()) -> BrokerInfo | None:
         """Inspect the broker and verify its topology.
 
         Args:
             queues: The names of the queues to verify.
             scan: Whether to search the rejected-messages queue for notifications.
+            probe: The queues to check for a length limit, if they have no consumers.
 
         Returns:
             The result, or `None` without a broker.

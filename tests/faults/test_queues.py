@@ -34,7 +34,7 @@ async def test_unreadable_messages_are_moved_to_the_rejected_queue(bench: Bench)
         await until(lambda: notifier_of(worker).stats.external_jobs["rejected"] == len(UNREADABLE))
         rejected = [await channel.basic_get(bench.topology.rejected, no_ack=True) for _ in range(len(UNREADABLE))]
         assert sorted(message.body for message in rejected) == sorted(body for body, _ in UNREADABLE.values())
-        assert all("rejection-reason" in (message.header.properties.headers or {}) for message in rejected)
+        assert all("actorjobs-rejection-reason" in (message.header.properties.headers or {}) for message in rejected)
         await bench.wait_for_notification(worker)
         await worker.close()  # This requeues any unacknowledged messages.
         responses = [await channel.basic_get(bench.work_queue) for _ in range(len(UNREADABLE))]

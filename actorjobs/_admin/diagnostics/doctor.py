@@ -427,7 +427,9 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
     errors = {component: error for metadata in active for component, error in metadata.errors.items()}
     try:
         # Active workers remove the notifications from the rejected-messages queue.
-        info = await broker.info([queue.name for queue in queues], scan=not active)
+        info = await broker.info(
+            [queue.name for queue in queues], scan=not active, probe=[queue.name for queue in queues if queue.ready]
+        )
     except BrokerUnavailable as error:
         advice = (
             "Check the broker URL, the server, and its limits. Until then, workers poll, which adds up to 1 s of "

@@ -9,25 +9,28 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import Connection, UnreadableProperties, call_driver, close_channel
-from actorjobs._brokers.rabbitmq.intake import MAX_PROPERTIES_SIZE
-from actorjobs._brokers.rabbitmq.notifications import parse_notification
+from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
+from actorjobs._brokers.rabbitmq.intake import copy_properties
+from actorjobs._brokers.rabbitmq.notifications import Notification, parse_notification, publish_confirmed
 from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._model.claims import NextAttempt
 from actorjobs.errors import BrokerUnavailable
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 MAX_SCANNED = 5000
 """The number of messages per scan, which bounds its duration."""
 MAX_SCANNED_BYTES = 32 * 1024 * 1024
+RECENT = timedelta(minutes=1)
+"""The time for which a dropped job is evidence of a policy. Such a job is never removed."""
 
-EXPIRING = "A message-ttl policy expires this queue's notifications in RabbitMQ."
-OVERFLOWING = "A max-length or max-length-bytes policy drops this queue's notifications from RabbitMQ."
+EXPIRING = "A message-ttl policy expires this queue's messages in RabbitMQ."
+OVERFLOWING = "A max-length or max-length-bytes policy drops this queue's messages from RabbitMQ."
 
 
 async def scan_rejected(
@@ -35,19 +38,20 @@ async def scan_rejected(
 ) -> int:
     """Count the notifications in the rejected-messages queue, if the user may read it.
 
-    `on_policy(queue, cause)` is called for each notification that a policy dropped.
+    `on_policy(queue, cause)` is called for each message that a policy dropped.
     """
     found = 0
     redelivered: list[DeliveredMessage] = []
     async with _scan(connection, topology.rejected) as messages:
         async for message in messages:
-            if parse_notification("", message) is not None:
+            is_notification = parse_notification("", message) is not None
+            if cause := _find_cause(message, topology, is_notification=is_notification):
+                on_policy(*cause)
+            if is_notification:
                 found += 1
-                if cause := _find_cause(message, topology):
-                    on_policy(*cause)
                 if remove:
                     await _acknowledge(message)
-            elif message.redelivered and _is_copyable(message.header.properties):
+            elif message.redelivered:
                 redelivered.append(message)
         with suppress(BrokerUnavailable):  # Without a confirm, the originals stay.
             for message in redelivered:  # A copy made during the scan would be taken again.
@@ -68,6 +72,18 @@ async def remove_notifications(connection: Connection, name: str) -> int:
                 if found > 1:
                     await _acknowledge(message)
     return max(found - 1, 0)
+
+
+async def is_full(connection: Connection, topology: Topology, queue: str) -> bool:
+    """Probe an unconsumed work queue with a notification, then remove one if permitted."""
+    if not await publish_confirmed(connection, topology, Notification(NextAttempt(queue, "", "", 0), runs=0)):
+        return True
+    async with _scan(connection, topology.work_queue(queue)) as messages:
+        async for message in messages:
+            if parse_notification(queue, message) is not None:
+                await _acknowledge(message)
+                break
+    return False
 
 
 @asynccontextmanager
@@ -101,29 +117,24 @@ async def _acknowledge(message: DeliveredMessage) -> None:
 
 async def _renew(message: DeliveredMessage, name: str) -> None:
     """Replace a message with a copy, so that scans cannot exhaust a `delivery-limit`."""
-    properties = message.header.properties
-    with suppress_instrumentation():
-        await call_driver(
-            message.channel.basic_publish(message.body, routing_key=name, properties=properties, mandatory=True)
-        )
+    properties = copy_properties(message.header.properties, {})
+    if properties is None:
+        return
+    await call_driver(
+        message.channel.basic_publish(message.body, routing_key=name, properties=properties, mandatory=True)
+    )
     await _acknowledge(message)
 
 
-def _is_copyable(properties: Basic.Properties) -> bool:
-    """Return `True` if a message can be published again with the same properties."""
-    if isinstance(properties, UnreadableProperties) or properties.user_id or "CC" in (properties.headers or {}):
-        return False
-    try:
-        return len(properties.marshal()) <= MAX_PROPERTIES_SIZE
-    except Exception:  # The driver decodes some values that it cannot encode.
-        return False
-
-
-def _find_cause(message: DeliveredMessage, topology: Topology) -> tuple[str, str] | None:
-    """Return the queue that dropped a notification, and a description of its policy."""
+def _find_cause(message: DeliveredMessage, topology: Topology, *, is_notification: bool) -> tuple[str, str] | None:
+    """Return the queue whose policy dropped a message, and a description of the policy."""
     prefix = topology.work_queue("")
     headers: Any = message.header.properties.headers
     match headers:  # The latest entry comes first. Any others are from the delay queues.
+        case {"x-death": [{"reason": "expired", "original-expiration": _}, *_]}:  # The publisher set this TTL.
+            return None
+        case {"x-death": [{"time": datetime() as at}, *_]} if not is_notification and datetime.now(UTC) - at > RECENT:
+            return None
         case {"x-death": [{"queue": str(name), "reason": "expired" | "maxlen" as reason}, *_]}:
             cause = EXPIRING if reason == "expired" else OVERFLOWING
             return (name.removeprefix(prefix), cause) if name.startswith(prefix) else None

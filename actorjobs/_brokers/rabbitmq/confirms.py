@@ -29,7 +29,6 @@ from actorjobs._model.run import new_id
 from actorjobs._support.clock import SystemClock
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, UnknownQueue
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 PERSISTENT = 2
 RECONNECT_TIMEOUT = 5.0
@@ -72,10 +71,9 @@ class ConfirmedPublisher:
         async with self._message_locks.setdefault(properties.message_id, asyncio.Lock()):
             try:
                 async with self._use_channel(connection) as channel:
-                    with suppress_instrumentation():
-                        await call_driver(
-                            channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
-                        )
+                    await call_driver(
+                        channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
+                    )
             except ChannelRejected as error:
                 raise PublishRejected(f"RabbitMQ rejected a message for {queue}: {one_line(str(error))}") from None
             except BrokerUnavailable as error:

@@ -15,6 +15,7 @@ import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
+from datetime import UTC, datetime
 from random import Random
 from typing import Any, TypeVar
 
@@ -28,6 +29,7 @@ from aiormq.exceptions import (
     InvalidFrameError,
     ProbableAuthenticationError,
 )
+from pamqp import decode
 from pamqp.commands import Basic
 from pamqp.commands import Connection as ConnectionFrames
 from pamqp.exceptions import AMQPInternalError
@@ -38,6 +40,7 @@ from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, start_task
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, TopologyMismatch
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -107,6 +110,35 @@ def _unmarshal_header_leniently(self: ContentHeader, data: bytes) -> None:
         self.properties = UnreadableProperties()
 
 
+def _with_fallback(decoder: Callable[[bytes], T], fallback: Callable[[bytes], T]) -> Callable[[bytes], T]:
+    """Extend one of the driver's field decoders, on this library's connections only."""
+
+    def decode_field(data: bytes) -> T:
+        try:
+            return decoder(data)
+        except (ValueError, OverflowError, OSError):
+            if not _is_own_connection.get():
+                raise
+            return fallback(data)
+
+    return decode_field
+
+
+def _decode_binary_string(data: bytes) -> tuple[int, str]:
+    """Decode a routing key or an ID that is not UTF-8."""
+    return data[0] + 1, data[1 : data[0] + 1].decode(errors="backslashreplace")
+
+
+def _decode_precise_timestamp(data: bytes) -> tuple[int, datetime]:
+    """Decode a timestamp in microseconds or nanoseconds."""
+    value = int.from_bytes(data[:8])
+    while value >= 2**32:
+        value //= 1000
+    return 8, datetime.fromtimestamp(value, UTC)
+
+
+decode.METHODS["shortstr"] = _with_fallback(decode.short_str, _decode_binary_string)
+decode.METHODS["timestamp"] = decode.TABLE_MAPPING[b"T"] = _with_fallback(decode.timestamp, _decode_precise_timestamp)
 ContentHeader.unmarshal = _unmarshal_header_leniently  # type: ignore[method-assign]  # The driver has no hook.
 
 
@@ -121,7 +153,8 @@ async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SEC
         BrokerUnavailable: The connection was lost, or the call timed out.
         ChannelRejected: The broker rejected the request.
     """
-    task = asyncio.ensure_future(work)
+    with suppress_instrumentation():  # Sentry would also report the errors with which the driver ends its tasks.
+        task = asyncio.ensure_future(work)
     task.add_done_callback(_retrieve_exception)
     await asyncio.wait({task}, timeout=timeout)
     if not task.done():
@@ -165,7 +198,8 @@ class Connection:
         host_url = url.url(host, port)
         properties: Any = {"connection_name": name}
         driver_connection = aio_pika.Connection(make_url(host_url), client_properties=properties)
-        context = copy_context()  # The driver's reader task inherits this context.
+        with suppress_instrumentation():
+            context = copy_context()  # The driver's reader task inherits this context.
         context.run(_is_own_connection.set, True)
         opening = asyncio.create_task(driver_connection.connect(timeout=TIMEOUT_SECONDS), context=context)
         try:

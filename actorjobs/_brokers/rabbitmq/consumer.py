@@ -33,7 +33,6 @@ from actorjobs._brokers.rabbitmq.policies import PolicyMonitor
 from actorjobs._model.claims import NextAttempt
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import BrokerUnavailable
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 TICK_SECONDS = 1.0
 MAX_HOLD_SECONDS = 240.0
@@ -270,8 +269,7 @@ class QueueConsumer:
         tag = next(self._tags) if prefetch else None
         if tag is not None:  # Subscribe first, so that the consumer count never drops.
             await call_driver(channel.basic_qos(prefetch_count=prefetch))
-            with suppress_instrumentation():
-                await call_driver(channel.basic_consume(self.name, self._on_message, consumer_tag=tag))
+            await call_driver(channel.basic_consume(self.name, self._on_message, consumer_tag=tag))
             self.last_error = None
         self._consumer_tag = tag
         if previous is not None:

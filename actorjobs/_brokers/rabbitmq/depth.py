@@ -63,11 +63,15 @@ class _Sample(NamedTuple):
 class _TopUp(NamedTuple):
     before: _Sample
     published: int
+    rejected: int
+    """The depth of the rejected-messages queue."""
     lost_before: int
     """The number of consecutive earlier top-ups that disappeared."""
 
-    def is_lost(self, now: _Sample) -> bool:
+    def is_lost(self, now: _Sample, rejected: int) -> bool:
         """Return `True` if neither consumers nor new runs explain a renewed shortfall."""
+        if max(self.before.consumers, now.consumers) > 1 and rejected <= self.rejected:
+            return False  # An idle worker that lacks the job discards its notifications, as during a deploy.
         consumed = (now.received - self.before.received) * now.consumers
         effect = max(now.messages + consumed - self.before.messages, now.drift - self.before.drift)
         return self.published - effect >= max(self.published / 2, MIN_LOST_MESSAGES)
@@ -178,8 +182,7 @@ class DepthReconciler:
         tolerance = TOLERANCE * sample.startable
         surplus = min(sample.drift, previous)
         shortfall = min(-sample.drift, -previous)
-        if sample.drift < 0:
-            await self._policies.clean_rejected()
+        await self._policies.clean_rejected()
         if shortfall > tolerance and sample.messages < MAX_DEPTH:
             limit = min(shortfall, round(MESSAGES_PER_SECOND * INTERVAL), MAX_DEPTH - sample.messages)
             self._drifts[queue] = sample.drift + await self._publish_shortfall(queue, sample, limit)
@@ -188,7 +191,8 @@ class DepthReconciler:
     async def _publish_shortfall(self, queue: str, sample: _Sample, limit: int) -> int:
         """Publish notifications unless that has proved futile, and return their number."""
         last = self._top_ups.get(queue)
-        lost = last.lost_before + 1 if last is not None and last.is_lost(sample) else 0
+        rejected = await self._policies.count_rejected()
+        lost = last.lost_before + 1 if last is not None and last.is_lost(sample, rejected) else 0
         if lost >= MAX_LOST_TOP_UPS:
             self._policies.restrict(queue, VANISHING)
         if self._policies.is_restricted(queue):
@@ -197,7 +201,7 @@ class DepthReconciler:
         if attempts:
             # After a recent restriction, a single lost top-up is enough evidence.
             lost_before = MAX_LOST_TOP_UPS if queue in self._policies.causes else lost
-            self._top_ups[queue] = _TopUp(sample, len(attempts), lost_before)
+            self._top_ups[queue] = _TopUp(sample, len(attempts), rejected, lost_before)
             self._publisher.put(map(Notification, attempts[:-1]))
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 await self._publisher.is_idle.wait()

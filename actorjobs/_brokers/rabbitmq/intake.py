@@ -30,6 +30,7 @@ from actorjobs.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -95,7 +96,8 @@ class Intake:
             raise InvalidOption(f"The type {MESSAGE_TYPE} is reserved for notifications from actorjobs.")
         while True:
             try:
-                await self.record(queue, job)
+                with suppress_instrumentation(suppress=False):  # This calls the application's middleware.
+                    await self.record(queue, job)
             except (StoreUnavailable, NoRuntime) as error:
                 await self._back_off(str(error))
             else:
@@ -201,14 +203,24 @@ def _decode(value: object) -> object:
 
 def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> Basic.Properties | None:
     """Return the properties of the rejected copy, or `None` if they cannot be encoded."""
-    original = message.header.properties
+    exchange, routing_key = _read_route(message)
+    headers = {
+        "actorjobs-original-exchange": exchange,
+        "actorjobs-original-routing-key": routing_key,
+        "actorjobs-original-queue": queue,
+        "actorjobs-rejection-reason": reason,
+    }
+    return copy_properties(message.header.properties, headers)
+
+
+def copy_properties(original: Basic.Properties, headers: Mapping[str, str]) -> Basic.Properties | None:
+    """Return properties that are safe to republish, or `None` if they cannot be encoded."""
     if isinstance(original, UnreadableProperties):
         return None
     # RabbitMQ would act on these in the copy: it would expire it, reject it, or send it
     # to more queues.
     given: Mapping[str, Any] = original.headers or {}
     displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": given.get("CC")}
-    exchange, routing_key = _read_route(message)
     properties = copy(original)
     properties.expiration = None
     properties.user_id = None
@@ -218,10 +230,7 @@ def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> B
         # The driver decodes a binary string as `bytes`, but encodes only `bytearray`.
         **{name: bytearray(value) for name, value in given.items() if isinstance(value, bytes)},
         **{f"actorjobs-original-{name}": value for name, value in displaced.items() if value},
-        "actorjobs-original-exchange": exchange,
-        "actorjobs-original-routing-key": routing_key,
-        "actorjobs-original-queue": queue,
-        "actorjobs-rejection-reason": reason,
+        **headers,
     }
     try:
         return properties if len(properties.marshal()) <= MAX_PROPERTIES_SIZE else None

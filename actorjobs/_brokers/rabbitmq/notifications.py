@@ -31,7 +31,6 @@ from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, Topology, delay_to_units
 from actorjobs._model.claims import NextAttempt
 from actorjobs.errors import BrokerUnavailable
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -180,12 +179,11 @@ class Publisher:
             for queue in {notification.attempt.queue for notification in batch} - declared:
                 if await self._try_declare(connection, queue):
                     declared.add(queue)
-            with suppress_instrumentation():
-                try:
-                    await call_driver(self._publish(channel, batch))
-                except BrokerUnavailable:
-                    if not closed.done():
-                        raise
+            try:
+                await call_driver(self._publish(channel, batch))
+            except BrokerUnavailable:
+                if not closed.done():
+                    raise
             if self._buffer or self._shared:
                 self._has_pending.set()
             else:
@@ -244,8 +242,7 @@ async def publish_confirmed(connection: Connection, topology: Topology, notifica
     properties = _build_properties(notification.attempt)
     channel = await connection.channel(confirms=True)
     try:
-        with suppress_instrumentation():
-            await call_driver(channel.basic_publish(b"%d" % notification.runs, routing_key=name, properties=properties))
+        await call_driver(channel.basic_publish(b"%d" % notification.runs, routing_key=name, properties=properties))
     except BrokerUnavailable as error:
         if isinstance(error.__cause__, DeliveryError):
             return False

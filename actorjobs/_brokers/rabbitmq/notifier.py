@@ -12,7 +12,7 @@ from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
 from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
-from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
+from actorjobs._brokers.rabbitmq.cleanup import is_full, scan_rejected
 from actorjobs._brokers.rabbitmq.connection import (
     BrokerLimitReached,
     ChannelRejected,
@@ -27,7 +27,7 @@ from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists
 from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.notifications import Publisher
-from actorjobs._brokers.rabbitmq.policies import PolicyMonitor
+from actorjobs._brokers.rabbitmq.policies import FULL, PolicyMonitor
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.claims import NextAttempt
@@ -219,7 +219,7 @@ class RabbitNotifier(Notifier):
                     return {names[name]: depth for name, depth in (await fetch_depths(connection, names)).items()}
         return {}
 
-    async def info(self, queues: Sequence[str], *, scan: bool = False) -> BrokerInfo:
+    async def info(self, queues: Sequence[str], *, scan: bool = False, probe: Sequence[str] = ()) -> BrokerInfo:
         with suppress(BrokerUnavailable, TopologyMismatch):  # The result appears in `health`.
             await self._publishing.wait_for_first_attempt()
         async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
@@ -232,6 +232,9 @@ class RabbitNotifier(Notifier):
             if scan and not is_blocked:
                 with suppress(ChannelRejected):
                     notifications = await scan_rejected(connection, self.topology, causes.setdefault, remove=False)
+                    for queue, depth in (await self.depths(set(probe) - causes.keys())).items():
+                        if depth.messages and not depth.consumers and await is_full(connection, self.topology, queue):
+                            causes[queue] = FULL
             return BrokerInfo(
                 version=connection.version,
                 differences=[str(difference) for difference in differences],

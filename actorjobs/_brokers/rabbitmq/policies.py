@@ -146,6 +146,9 @@ class PolicyMonitor:
             removed = await remove_notifications(self._connection, name)
             self._clean_depths[name] = 0 if removed else depth
 
+    async def count_rejected(self) -> int:
+        return await self._fetch_depth(self._topology.rejected)
+
     async def _fetch_depth(self, name: str) -> int:
         return sum(depth.messages for depth in (await fetch_depths(self._connection, [name])).values())
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from uuid import uuid4
 
+import pika
 import pytest
 from pydantic import RootModel
 
@@ -45,6 +47,31 @@ async def test_foreign_headers_do_not_control_a_run(broker: Broker) -> None:
             await broker.publish(echo.name, {"text": text}, headers=headers)
         runs = await wait_until_finished(worker, 3)
     assert {run.result: run.tenant for run in runs} == dict.fromkeys("abc", "acme")
+
+
+@pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
+async def test_fields_that_the_driver_cannot_decode_are_tolerated(broker: Broker) -> None:
+    key = "café".encode("latin-1")
+
+    def publish() -> None:
+        properties = pika.BasicProperties(type=echo.name, timestamp=1_800_000_000 * 10**9, message_id=key * 60)
+        with pika.BlockingConnection(pika.URLParameters(broker.url)) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.basic_publish(broker.namespace, key, BODY, properties)
+
+    await broker.emit(echo.name, BODY)
+    await asyncio.to_thread(publish)
+    async with broker.runtime() as worker:
+        assert [run.result for run in await wait_until_finished(worker, 2)] == ["a", "a"]
+
+
+async def test_versioned_empty_list_can_precede_its_job(broker: Broker) -> None:
+    await broker.publish(ping.name, b"[]", headers={"actorjobs-version": 1})
+    async with broker.runtime() as worker:
+        await wait_until_recorded(worker, 1)
+    async with broker.runtime(ping) as worker:
+        assert [run.result for run in await wait_until_finished(worker, 0)] == ["pong"]
 
 
 async def test_job_name_precedence(broker: Broker) -> None:

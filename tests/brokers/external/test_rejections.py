@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import struct
-from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -41,13 +39,12 @@ INVALID_HEADERS: dict[str, list[object]] = {
 }
 
 
-class NanosecondTimestamp(Basic.Properties):
-    """Properties with a timestamp in the wrong unit, for which pamqp raises an error."""
+class Latin1HeaderName(Basic.Properties):
+    """Properties with a header name for which pamqp raises an error."""
 
     def marshal(self) -> bytes:
-        seconds = 1_800_000_000
-        self.timestamp = datetime.fromtimestamp(seconds, UTC)
-        return super().marshal().replace(struct.pack(">Q", seconds), struct.pack(">Q", seconds * 10**9))
+        self.headers = {"cafe": 1}
+        return super().marshal().replace(b"cafe", "café".encode("latin-1"))
 
 
 async def test_invalid_message_is_kept_with_the_reason(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
@@ -112,7 +109,7 @@ async def test_expired_message_is_kept(broker: Broker) -> None:
 
 
 async def test_undecodable_properties_do_not_stall_the_queue(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
-    await broker.send(BODY, NanosecondTimestamp(message_type=ECHO))
+    await broker.send(BODY, Latin1HeaderName(message_type=ECHO))
     await broker.publish(ECHO, {"text": "next"})
     async with broker.runtime(queues={"work": 1}) as worker:
         assert (await broker.take(broker.rejected)).body == BODY

@@ -7,13 +7,15 @@ import json
 import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from datetime import timedelta
 from pathlib import Path
 
 import httpx
 import pytest
+from pamqp.commands import Basic
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import Topology, confirms, connect_first, depth, parse_broker_url, policies
+from actorjobs._brokers.rabbitmq import Topology, cleanup, confirms, connect_first, depth, parse_broker_url, policies
 from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
 from tests.brokers.external.support import Broker, echo, open_broker, wait_until_recorded
 from tests.brokers.pools import notifier_of, wait
@@ -34,8 +36,10 @@ SetPolicy = Callable[..., Awaitable[None]]
 @pytest.fixture
 async def broker(url: str, sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Broker]:
     monkeypatch.setattr(depth, "INTERVAL", 0.3)
+    monkeypatch.setattr(depth, "LEASE_SECONDS", 1)
     monkeypatch.setattr(depth, "MAX_COUNTING_SHARE", 1)
     monkeypatch.setattr(policies, "INITIAL_BACKOFF", policies.MAX_BACKOFF)
+    monkeypatch.setattr(cleanup, "RECENT", timedelta(days=1))
     monkeypatch.setattr(confirms, "RECONNECT_TIMEOUT", TIMEOUT_SECONDS)
     async with open_broker(url, "default", sqlite_url) as broker:
         yield broker
@@ -186,6 +190,35 @@ async def test_worker_process_stays_ready(broker: Broker, set_policy: SetPolicy)
             await process.wait()
 
 
+async def test_expired_job_is_evidence_of_a_policy(broker: Broker, set_policy: SetPolicy) -> None:
+    await broker.publish(echo.name, expiration="1")
+    await broker.wait_for_depth(broker.rejected, 1)
+    assert COMPONENT not in await diagnose(broker)
+    await set_policy(TTL)
+    await broker.publish(echo.name)
+    await broker.wait_for_depth(broker.rejected, 2)
+    assert "message-ttl" in (await diagnose(broker))[COMPONENT]
+
+
+async def test_doctor_detects_a_full_queue_without_a_worker(broker: Broker, set_policy: SetPolicy) -> None:
+    async with broker.runtime().client() as client:
+        await dispatch(client, 50)
+        await broker.wait_for_depth(broker.work, 50)
+    assert COMPONENT not in await diagnose(broker)
+    await broker.wait_for_depth(broker.work, 50)
+    await set_policy(LENGTH)
+    assert "max-length" in (await diagnose(broker))[COMPONENT]
+
+
+async def test_worker_without_the_job_is_not_a_policy(broker: Broker) -> None:
+    async with broker.runtime() as new:
+        await dispatch(new, 50)
+        await broker.wait_for_depth(broker.work, 45)
+        async with broker.runtime(jobs=[echo]) as old:
+            await until(lambda: notifier_of(old).stats.notifications["received"] > 200 or notifier_of(new).health)
+        assert not notifier_of(new).health
+
+
 async def test_purges_are_not_a_policy(broker: Broker) -> None:
     async with broker.runtime() as worker:
         await dispatch(worker, 50)
@@ -212,7 +245,7 @@ async def test_notifications_that_expired_without_a_worker(broker: Broker, set_p
 
 async def test_scans_do_not_exhaust_a_delivery_limit(broker: Broker, set_policy: SetPolicy) -> None:
     await set_policy({"delivery-limit": 2}, ":rejected")
-    await broker.channel.basic_publish(b"real", routing_key=broker.rejected)
+    await broker.channel.basic_publish(b"real", routing_key=broker.rejected, properties=Basic.Properties(user_id=USER))
     async with connect_first(parse_broker_url(broker.url), name="test:scan") as connection:
         for _ in range(10):
             await scan_rejected(connection, Topology("default"), lambda _queue, _cause: None, remove=True)

@@ -73,8 +73,11 @@ async def durable(ctx: aj.DurableContext) -> None:
 async def main() -> None:
     observers = []
     if HAS_SENTRY:
+        from sentry_sdk.integrations.asyncio import enable_asyncio_integration
+
         from actorjobs.integrations.sentry import SentryObserver
 
+        enable_asyncio_integration(task_spans=False)
         observers.append(SentryObserver())
     jobs = [on_loop, in_thread, isolated, durable]
     async with aj.Runtime(jobs=jobs, observers=observers):
