@@ -6,8 +6,7 @@ started them. A copy cannot be reset, so each value refers to a shared `Lifetime
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -83,14 +82,24 @@ class ExpiringVar(Generic[T]):
     def set(self, value: T | None) -> None:
         self._variable.set(_Binding(value, current_lifetime.get()))
 
-    @contextmanager
-    def bind(self, value: T | None) -> Generator[None]:
+    def bind(self, value: T | None) -> AbstractContextManager[None]:
         """Set the value for a block. It never expires while the block is open."""
-        lifetime = None if find_ended_lifetime() else current_lifetime.get()
-        binding = _Binding(value, None)
-        token = self._variable.set(binding)
-        try:
-            yield
-        finally:
-            binding.lifetime = lifetime
-            self._variable.reset(token)
+        return _Block(self._variable, _Binding(value, None))
+
+
+class _Block(Generic[T]):
+    """The context manager of `ExpiringVar.bind`, which is too hot for a generator."""
+
+    __slots__ = ("_binding", "_lifetime", "_token", "_variable")
+
+    def __init__(self, variable: ContextVar[_Binding[T] | None], binding: _Binding[T]) -> None:
+        self._variable = variable
+        self._binding = binding
+
+    def __enter__(self) -> None:
+        self._lifetime = None if find_ended_lifetime() else current_lifetime.get()
+        self._token = self._variable.set(self._binding)
+
+    def __exit__(self, *_error: object) -> None:
+        self._binding.lifetime = self._lifetime
+        self._variable.reset(self._token)

@@ -97,16 +97,17 @@ def main() -> None:
     if (missing := servers.missing([RABBITMQ, POSTGRESQL])) is not None:
         parser.error(missing)
     environments.install(FASTSTREAM)
+    others = [FASTSTREAM, args.commit] if args.commit else [FASTSTREAM]
     compare(
         "dispatched, jobs per second",
         "rate",
-        [FASTSTREAM, args.commit] if args.commit else [FASTSTREAM],
+        others,
         lambda system: run_trial(system, "dispatched", args.jobs, 100),
         args.repeat,
     )
     for slots in (10, 100):
         measure = partial(run_trial, workload="published", jobs=args.jobs, slots=slots)
-        compare(f"published, {slots} slots, CPU microseconds per job", "cpu", [FASTSTREAM], measure, args.repeat)
+        compare(f"published, {slots} slots, CPU microseconds per job", "cpu", others, measure, args.repeat)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -260,14 +260,15 @@ def require_step(action: str) -> None:
         scope.effect_key(action, None)
 
 
-@contextmanager
-def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
+def dispatching_in(trace: Mapping[str, str]) -> AbstractContextManager[None]:
     """Set the `traceparent`, `tracestate`, and `baggage` of dispatches in the block.
 
     Dispatches from a handler use the handler's trace instead.
+
+    Returns:
+        The block's context manager.
     """
-    with _trace.bind(trace):
-        yield
+    return _trace.bind(trace)
 
 
 def inherited_fields() -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from hashlib import sha256
 from typing import Any, get_args
 
@@ -16,9 +17,15 @@ from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, Queue
-from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher, inherited_fields, tenant
+from actorjobs._jobs.dispatch.routing import (
+    ExternalPublisher,
+    dispatching_in,
+    external_publisher,
+    inherited_fields,
+    tenant,
+)
 from actorjobs._jobs.envelope_validation import validate_envelope
-from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
+from actorjobs._jobs.middleware import DispatchNext
 from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
@@ -51,9 +58,11 @@ class JobRecorder:
         self._registry = services.registry
         self._clock = services.clock
         self._store = services.store
-        # As the innermost middleware, the check sees the envelope as it is stored.
-        self._middleware: list[DispatchMiddleware] = [*services.hooks.dispatch_middleware, self._check_run_id]
-        self._pipeline = pipeline
+        self._accept: DispatchNext = partial(self._check_run_id, call_next=pipeline.accept)
+        if services.hooks.dispatch_middleware:  # The check goes last, so that it sees the envelope as it is stored.
+            self._accept = partial(
+                pipeline.accept, middleware=[*services.hooks.dispatch_middleware, self._check_run_id]
+            )
         self._queues = queues
 
     async def record(self, queue: str, message: JobMessage) -> None:
@@ -67,7 +76,7 @@ class JobRecorder:
         """
         token = external_publisher.set(ExternalPublisher(message.user))
         try:
-            with within_trace_of(message.text_headers):
+            with within_trace_of(message.text_headers) if message.headers else dispatching_in({}):
                 envelope = self._build_envelope(queue, message)
                 with tenant(envelope.tenant):
                     await self._dispatch_with_retries(envelope)
@@ -78,7 +87,7 @@ class JobRecorder:
         for number in range(1, MAX_TRIES + 1):
             try:
                 async with asyncio.timeout(RECORD_TIMEOUT):
-                    await guard_cancellation(self._pipeline.accept(envelope, middleware=self._middleware))
+                    await guard_cancellation(self._accept(envelope))
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
