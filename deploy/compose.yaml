@@ -22,8 +22,9 @@ x-application: &application
     OTEL_METRIC_EXPORT_INTERVAL: "15000"
   volumes:
     - ../examples:/app:ro
+    # Unlike a tmpfs, a volume keeps the lock file with which a restarted worker proves that its predecessor died.
+    - /tmp
   read_only: true
-  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
