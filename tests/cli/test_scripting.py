@@ -8,6 +8,7 @@ import json
 import pytest
 
 from tests.cli.conftest import Cli, Shell
+from tests.cli.test_cli import wait_for
 
 SECRET_JOB = """
 @aj.job("auth:issue", retry=aj.Retry(attempts=1), aliases=["auth:old"], timeout=90)
@@ -93,6 +94,30 @@ def test_time_limit_stops_a_burst_gracefully(shell: Shell, cli: Cli, processes: 
     assert (result.returncode, "Time limit reached" in result.stdout + result.stderr) == (0, True)
     run = cli.json("runs", "show", run_id)["run"]
     assert (run["state"], run["failures"], run["lost_attempts"]) == ("queued", 0, 0)
+
+
+HANGS_ONCE_JOB = """
+@aj.job("test:hangs_once")
+async def hangs_once(ctx: aj.JobContext) -> None:
+    if ctx.attempt == 1:
+        await asyncio.Event().wait()
+
+runtime = aj.Runtime(jobs=[hangs_once], lease=3)
+"""
+
+
+@pytest.mark.long
+def test_burst_rescues_a_run_from_another_host(shell: Shell, cli: Cli) -> None:
+    extend_app(shell, HANGS_ONCE_JOB)
+    run_id = cli.json("dispatch", "test:hangs_once", "{}")["id"]
+    worker = shell.start("worker", TMPDIR=str(shell.directory))
+    wait_for(lambda: cli.json("runs", "count")["running"])
+    worker.kill()
+    worker.wait()
+    [lock_file] = shell.directory.glob("actorjobs-*/*.lock")
+    lock_file.unlink()  # Another host would not see it.
+    assert shell("worker", "--burst", timeout=300).returncode == 0
+    assert cli.json("runs", "show", run_id)["run"]["state"] == "succeeded"
 
 
 @pytest.mark.slow_variants

@@ -27,12 +27,14 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
+from actorjobs._store.engine.workers import LOCK_TRUST_PERIOD
 from actorjobs._support import platform
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
 from actorjobs._worker.lease import Lease
-from actorjobs.errors import InvalidOption
+from actorjobs._worker.maintenance.rescue import has_silent_workers
+from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry._tracing.tracer import FAILURES
 from actorjobs.telemetry.setup import Telemetry, append_pid_to_instance_id, configure, is_disabled
@@ -52,6 +54,7 @@ FORCE_STOP_TIMEOUT = 8.0
 EXIT_TIMEOUT = 0.5
 GC_THRESHOLD = 10_000
 """The number of allocations that triggers a young-generation garbage collection."""
+RESCUE_CHECK_INTERVAL = 0.5
 IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
 OVER_MEMORY = b"m"
@@ -298,10 +301,14 @@ class _WorkerProcess:
     async def _wait_until_done(self) -> None:
         """Wait for a signal or, with `--burst`, for three consecutive idle checks."""
         idle_checks = 0
+        may_rescue = self._options.burst
         # Wait longer while the runtime is unhealthy. An actor that cannot start then
         # has time to fail permanently, which is reflected in the exit status.
         while not self._stop.is_set() and idle_checks < (3 if self._is_healthy() else UNHEALTHY_IDLE_CHECKS):
             try:
+                if may_rescue:
+                    await self._wait_for_rescues()
+                    may_rescue = False
                 if not await wait_for_event(self._stop, IDLE_CHECK_INTERVAL if self._options.burst else None):
                     idle_checks = idle_checks + 1 if self._is_done() else 0
             except asyncio.CancelledError:
@@ -310,6 +317,20 @@ class _WorkerProcess:
                 main = asyncio.current_task()
                 if main is not None:
                     main.uncancel()
+
+    async def _wait_for_rescues(self) -> None:
+        """Wait until each other busy worker has sent a heartbeat or has lost its runs.
+
+        A worker on another host must be watched for a whole lease to be declared dead.
+        """
+        store = get_store(self._runtime)
+        owner = None if self._lease is None else self._lease.owner
+        with suppress(StoreUnavailable, TimeoutError):
+            others = [worker for worker in await store.workers.list(with_metadata=False) if worker.id != owner]
+            longest_lease = max((worker.lease for worker in others), default=0)
+            async with asyncio.timeout(longest_lease + LOCK_TRUST_PERIOD.total_seconds()):
+                while not self._stop.is_set() and await has_silent_workers(store, others, self._runtime.statistics()):
+                    await wait_for_event(self._stop, RESCUE_CHECK_INTERVAL)
 
     def _is_done(self) -> bool:
         idle = self._runtime._session.idle  # pyright: ignore[reportPrivateUsage]

@@ -5,7 +5,7 @@ Every change is a conditional write, so several workers can rescue concurrently.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -203,6 +203,16 @@ def lost_settlement(claim: Claim, *, counts: bool = True, is_prime_suspect: bool
     error = ErrorInfo(name="WorkerLost", message=f"Worker {claim.owner} died or lost its lease during the attempt.")
     decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_prime_suspect=is_prime_suspect))
     return Settlement(claim=claim, outcome=Outcome.LOST, decision=decision, error=error)
+
+
+async def has_silent_workers(store: Store, seen: Sequence[WorkerInfo], queues: Container[str]) -> bool:
+    """Return whether a worker has sent no heartbeat since `seen`, but holds runs of the queues."""
+    heartbeats = {worker.id: worker.last_heartbeat_at for worker in seen}
+    for worker in await store.workers.list(list(heartbeats), with_metadata=False) if seen else ():
+        is_silent = worker.last_heartbeat_at == heartbeats[worker.id] and has_died(worker) is not False
+        if is_silent and any(claim.queue in queues for claim in await store.attempts.running(worker.id)):
+            return True
+    return False
 
 
 class Reconciler:
