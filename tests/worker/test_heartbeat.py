@@ -74,6 +74,21 @@ async def test_stale_lease_prevents_claims(store: Store) -> None:
     lease.end()
 
 
+async def test_lease_age_includes_the_delay_of_a_slow_heartbeat(store: Store) -> None:
+    async def respond_slowly(owner: str) -> int | None:
+        rank = await store.workers.heartbeat(owner)
+        clock.at += 4
+        return rank
+
+    clock = ManualClock()
+    lease = Lease(clock=clock)
+    await begin_lease(store, lease)
+    clock.at += 3
+    assert await send_heartbeat(store, lease, lambda _: None, respond_slowly)
+    assert lease.age == 4
+    lease.end()
+
+
 async def test_worker_declared_dead_continues_under_a_new_id(store: Store) -> None:
     lease = Lease(clock=aj.SystemClock())
     await begin_lease(store, lease)
