@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field
 from sqlalchemy import text
 
 import actorjobs as aj
+from actorjobs._model.journal import Entry
 from actorjobs.testing.harness import JobHarness
 from tests.durable.effects import (
     DAY,
@@ -29,6 +30,7 @@ from tests.durable.effects import (
     report,
     run_to_completion,
 )
+from tests.store.conformance.support import QUEUE, end, take, taken
 from tests.support.waiting import TIMEOUT_SECONDS
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -405,6 +407,18 @@ async def test_record_step_in_makes_a_transaction_take_effect_once(every_url: st
     finished = await run_to_completion(every_url, handler, note)
     assert (finished.run.result, done.count("committed")) == ("booked", 1)
     assert done.count("try") == (2 if fails == "before the commit" else 1)
+
+
+async def test_earlier_attempt_of_the_same_worker_cannot_record_a_step_in_a_transaction(every_url: str) -> None:
+    async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
+        store = client.store
+        first = await taken(store, queue=QUEUE)
+        await end(store, first, aj.Outcome.FAILED)
+        [second] = await take(store, first.owner)
+        entry = Entry("book", "step", "done")
+        async with store.engine.begin() as tx:
+            assert not await store.journal.save_in(first.fence, entry, tx)
+            assert await store.journal.save_in(second.fence, entry, tx)
 
 
 @pytest.mark.slow
