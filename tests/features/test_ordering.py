@@ -130,6 +130,16 @@ async def test_waiting_head_blocks_only_its_key(harness: JobHarness, trouble: st
     assert done == list("xABC")
 
 
+async def test_head_with_a_newer_version_blocks_its_key_on_an_old_worker(harness: JobHarness) -> None:
+    head = apply.envelope("A").model_copy(update={"version": 2})
+    await harness.runtime.store.dispatches.insert([head])
+    await apply.dispatch("B")
+    await apply.dispatch("x", "8")
+    await harness.drain()
+    assert done == ["x"]
+    assert (await harness.runtime.runs.get(head.id)).attempt == 0
+
+
 async def test_none_is_not_ordered(harness: JobHarness) -> None:
     await apply.dispatch("A", None, "snooze")
     await apply.dispatch("B", None)
