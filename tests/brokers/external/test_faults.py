@@ -111,6 +111,33 @@ async def test_message_stays_in_rabbitmq_while_the_database_is_down(
     assert await broker.depth(broker.rejected) == 0
 
 
+async def test_unrecorded_message_is_redelivered_after_a_later_one_is_acknowledged(broker: Broker) -> None:
+    async def stall_once(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+        if not stalled.is_set():
+            stalled.set()
+            await asyncio.Event().wait()
+        return await call_next(envelope)
+
+    async def has_performed(text: str) -> bool:
+        return any(run.result == text for run in await worker.runs.list())
+
+    stalled = asyncio.Event()
+    async with (
+        Proxy(broker.url) as proxy,
+        broker.runtime(broker=proxy.url, queues={"work": 2}, dispatch_middleware=[stall_once]) as worker,
+        broker.producer() as producer,
+    ):
+        await broker.publish("external:echo", {"text": "first"})
+        await until(stalled.is_set)
+        # The message of a delayed job is acknowledged as soon as its run is recorded.
+        await producer.dispatch(echo.options(delay=3600).envelope("second"))
+        # With a prefetch count of 2, a third delivery proves that RabbitMQ has that acknowledgment.
+        await broker.publish("external:echo", {"text": "third"})
+        await becomes(lambda: has_performed("third"))
+        proxy.reset()
+        await becomes(lambda: has_performed("first"))
+
+
 async def test_purge_loses_only_unrecorded_jobs(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.depth.INTERVAL", 3600.0)  # It would record the jobs.
     async with broker.runtime(queues={"work": 1}) as worker:
