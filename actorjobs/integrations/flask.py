@@ -197,6 +197,7 @@ def _handler_context(*, in_thread: bool) -> AbstractContextManager[object]:
         return nullcontext()
     owner = _find_owner(ctx.job)
     # The teardown functions of a `def` handler must run in its thread, which owns its connections.
+    # The threads of an async handler run its steps, which get their context from `_step_context`.
     if owner is None or in_thread == get_definitions(owner.runtime)[ctx.job].is_async:
         return nullcontext()
     return owner._new_context()

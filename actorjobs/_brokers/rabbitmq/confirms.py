@@ -16,6 +16,7 @@ from pamqp.commands import Basic
 
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.rabbitmq.connection import (
+    BLOCKED_MESSAGE,
     TIMEOUT_SECONDS,
     ChannelRejected,
     Connection,
@@ -181,8 +182,7 @@ class JobPublisher:
                 await asyncio.sleep(RECONNECT_POLL_INTERVAL)
                 continue
             if await connection.is_blocked():
-                reason = "RabbitMQ has blocked the connection because it is low on memory or disk space."
-                raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
+                raise _dispatch_error(BLOCKED_MESSAGE, may_be_published=unconfirmed is not None)
             try:
                 await self._publisher.publish(connection, queue, message.body, build_properties(message, self._user))
             except PublishRejected:

@@ -59,6 +59,8 @@ MAX_BACKOFF = 5.0
 SETTLED_SECONDS = 10.0
 """The connection lifetime after which the reconnect backoff resets."""
 
+BLOCKED_MESSAGE = "RabbitMQ has blocked the connection because it is low on memory or disk space."
+
 # RabbitMQ uses the same reply codes for limits as for permanent errors, so only the text differs.
 _RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
 _CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")

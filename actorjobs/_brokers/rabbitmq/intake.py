@@ -14,7 +14,7 @@ from pamqp.commands import Basic
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.notifier import RecordJob
 from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher, QueueNotDeclared
-from actorjobs._brokers.rabbitmq.connection import Connection, Session, UnreadableProperties
+from actorjobs._brokers.rabbitmq.connection import BLOCKED_MESSAGE, Connection, Session, UnreadableProperties
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.notifications import BLOCKED_SECONDS, MESSAGE_TYPE
 from actorjobs._codec import clip
@@ -145,7 +145,7 @@ class Intake:
                     return publishing.result()
             finally:
                 publishing.cancel()
-        raise BrokerUnavailable("RabbitMQ has blocked the connection because it is low on memory or disk space.")
+        raise BrokerUnavailable(BLOCKED_MESSAGE)
 
     async def _declare_and_publish(self, connection: Connection, body: bytes, properties: Basic.Properties) -> None:
         try:

@@ -20,6 +20,7 @@ from aiormq.exceptions import DeliveryError
 from pamqp.commands import Basic
 
 from actorjobs._brokers.rabbitmq.connection import (
+    BLOCKED_MESSAGE,
     BrokerLimitReached,
     Connection,
     call_driver,
@@ -99,7 +100,7 @@ class Publisher:
     def last_error(self) -> str | None:
         """The reason that publishing is currently failing, or `None`."""
         if self.is_blocked:
-            return "RabbitMQ has blocked the connection because it is low on memory or disk space."
+            return BLOCKED_MESSAGE
         return self._rejection if time.monotonic() - self._rejected_at < REJECTION_SECONDS else None
 
     def announce(self, attempts: Sequence[NextAttempt], delay: float = 0.0, *, share: bool = False) -> None:

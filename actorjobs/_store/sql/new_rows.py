@@ -177,9 +177,8 @@ def is_same_payload(first: str, second: str) -> bool:
     """
     first_stored, _, first_sent = first.partition(":")
     second_stored, _, second_sent = second.partition(":")
-    return (
-        first_sent == second_sent if first_sent and first_sent[0] == second_sent[:1] else first_stored == second_stored
-    )
+    has_same_format = bool(first_sent) and first_sent[:1] == second_sent[:1]
+    return first_sent == second_sent if has_same_format else first_stored == second_stored
 
 
 def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:
