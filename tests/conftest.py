@@ -94,7 +94,7 @@ TIME_BUDGETS = (
     "actorjobs._store.backends.sqlite.database.PURGE_TIMEOUT_SECONDS",
     "actorjobs._store.schedules.MAX_PLANNING_SECONDS",
     "actorjobs._store.search.pagination.SCAN_SECONDS",
-    "actorjobs._worker.heartbeat.WARN_AFTER_SECONDS",
+    "actorjobs._worker.recovery.loop_monitor.WARN_AFTER_SECONDS",
     "actorjobs._worker.idle.BUSY_SECONDS",
     "actorjobs._worker.observers.CALL_TIMEOUT",
     "actorjobs._worker.observers.CLOSE_SECONDS",

@@ -52,7 +52,7 @@ DRAIN_TIMEOUT = 5.0
 
 
 class RetryItem(Exception):
-    """The result for an item that must be resent after `RETRY_DELAY` seconds."""
+    """The result for an item that must be resent within `RETRY_DELAY` seconds."""
 
 
 class SplitGroup(Exception):
@@ -73,13 +73,18 @@ class GroupCommit(Generic[I, O]):
         self._locked: list[_Entry[I, O]] = []
         """Items whose run was locked. They go first in the next group to keep order."""
         self._in_flight = 0
-        self._retrying = 0
+        self._retrying: list[_Entry[I, O]] = []
         self._task: asyncio.Task[None] | None = None
         self._backoff: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         """Return the number of items that have no result yet."""
-        return len(self._waiting) + len(self._locked) + self._in_flight + self._retrying
+        return len(self._waiting) + len(self._locked) + self._in_flight + len(self._retrying)
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether any item is pending, other than those that wait for an outage to end."""
+        return len(self) > len(self._retrying)
 
     def put(self, item: I) -> asyncio.Future[O]:
         """Add `item` to the next group, and return a future for its result."""
@@ -122,8 +127,9 @@ class GroupCommit(Generic[I, O]):
             for entry, result in zip(group, results, strict=True):
                 _, future, queued_at = entry
                 if isinstance(result, RetryItem):
-                    self._retrying += 1
-                    loop.call_later(RETRY_DELAY, self._requeue, entry)
+                    if not self._retrying:
+                        loop.call_later(RETRY_DELAY, self.retry)
+                    self._retrying.append(entry)
                 elif isinstance(result, RowLocked) and time.monotonic() - queued_at < self.timeout:
                     self._locked.append(entry)
                 elif future.done():
@@ -153,9 +159,10 @@ class GroupCommit(Generic[I, O]):
                 results += await self._commit_halves(half, failure)
         return results
 
-    def _requeue(self, entry: _Entry[I, O]) -> None:
-        self._retrying -= 1
-        self._waiting.append(entry)
+    def retry(self) -> None:
+        """Resend the items that have failed."""
+        self._waiting += self._retrying
+        self._retrying = []
         if self._task is None:
             self._start()
 
@@ -165,9 +172,9 @@ class GroupCommit(Generic[I, O]):
         if self._task is None:
             self._start()
 
-    async def drain(self) -> None:
-        """Wait until every queued item has a result."""
-        while len(self):
+    async def drain(self, *, retries: bool = True) -> None:
+        """Wait until every item has a result or, without `retries`, is waiting for a retry."""
+        while self.is_writing or (retries and self._retrying):
             if self._task is not None:
                 await asyncio.wait({self._task})
             else:
@@ -247,10 +254,19 @@ class GroupCommitWriter:
             group.timeout = 0
         await self.drain()
 
-    async def drain(self) -> None:
-        """Wait until all pending writes have finished."""
+    async def drain(self, *, retries: bool = True) -> None:
+        """Wait until all pending writes have finished. See `GroupCommit.drain`."""
         for group in self._groups:
-            await group.drain()
+            await group.drain(retries=retries)
+
+    def retry(self) -> None:
+        """Resend the failed writes now."""
+        for group in self._groups:
+            group.retry()
+
+    @property
+    def is_writing(self) -> bool:
+        return any(group.is_writing for group in self._groups)
 
     @property
     def is_idle(self) -> bool:
@@ -319,8 +335,8 @@ class GroupCommitWriter:
         return [results[index] for index in range(len(envelopes))]
 
     async def _claim(self, items: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimResult]:
-        owner = items[-1][1]
-        sent_at = self._clock.monotonic()  # A newer lease supersedes an older lease.
+        owner = items[-1][1]  # A newer lease supersedes an older lease.
+        sent_at = self._clock.monotonic()
         results = await self._store.attempts.claim_due([request for request, _ in items], owner)
         if self._clock.monotonic() - sent_at <= self._slow_claim_seconds:
             return results

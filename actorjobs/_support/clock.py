@@ -188,6 +188,7 @@ class VirtualClock:
         self._order = itertools.count()
         self._timers: list[tuple[float, int, _VirtualTimer]] = []
         self._settle_hooks: list[Settle] = []
+        self._move_hooks: list[Callable[[], Awaitable[None]]] = []
 
     def now(self) -> datetime:
         """Return the current virtual time."""
@@ -244,6 +245,18 @@ class VirtualClock:
         self._settle_hooks.append(settle)
         return lambda: self._settle_hooks.remove(settle)
 
+    def _add_move_hook(self, hook: Callable[[], Awaitable[None]]) -> Callable[[], None]:
+        """Register a hook that the clock awaits after it moves, before any timer fires.
+
+        Args:
+            hook: An async function that takes no arguments.
+
+        Returns:
+            A function that removes the hook.
+        """
+        self._move_hooks.append(hook)
+        return lambda: self._move_hooks.remove(hook)
+
     async def advance(
         self, seconds: float = 0.0, *, minutes: float = 0.0, hours: float = 0.0, days: float = 0.0
     ) -> None:
@@ -266,11 +279,16 @@ class VirtualClock:
         target = self._elapsed + span
         await self.settle()
         while (due := self._next_due()) is not None and due <= target:
-            self._elapsed = min(due + STEP_SECONDS, target)
+            await self._move(min(due + STEP_SECONDS, target))
             self._fire()
             await self._settle(False)
-        self._elapsed = target
+        await self._move(target)
         await self.settle()
+
+    async def _move(self, elapsed: float) -> None:
+        self._elapsed = elapsed
+        for hook in list(self._move_hooks):
+            await hook()
 
     async def settle(self) -> None:
         """Wait for all due work to finish, without advancing the clock."""

@@ -207,7 +207,7 @@ class StoreBackend:
         while (outage := await self._try_save(update)) is not None:
             if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
                 raise outage
-            await asyncio.sleep(RETRY_DELAY)
+            await self.services.clock.sleep(RETRY_DELAY)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.

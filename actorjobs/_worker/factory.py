@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -18,13 +19,11 @@ from actorjobs._model.cron import zone_data_version
 from actorjobs._model.run import RunState
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schedules import Declaration
+from actorjobs._support.clock import VirtualClock
 from actorjobs._support.version import installed_version
 from actorjobs._worker.chunks import ChunkPerformer
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.heartbeat import FindBlockingRun, Heartbeat, OpenStore, VirtualHeartbeat
-from actorjobs._worker.lease import Lease
 from actorjobs._worker.limits import LimitAwareStrategy
-from actorjobs._worker.maintenance.lease_guard import LeaseGuard
 from actorjobs._worker.maintenance.poll import Poller
 from actorjobs._worker.maintenance.rescue import reconcile_task, rescue_task
 from actorjobs._worker.maintenance.retention import expiry_task, retention_task
@@ -34,6 +33,10 @@ from actorjobs._worker.maintenance.stuck_handlers import StuckHandlerMonitor
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.maintenance.unknown_jobs import UnknownJobs
 from actorjobs._worker.metrics import RuntimeMetrics
+from actorjobs._worker.recovery.guard import cancel_revoked, guard_task
+from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore, VirtualHeartbeat
+from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.recovery.loop_monitor import FindBlockingRun, LoopMonitor
 from actorjobs._worker.scheduler import Scheduler
 from actorjobs._worker.worker import Worker
 
@@ -68,16 +71,19 @@ class WorkerOptions:
 
 def build_worker(services: Services, executor: Executor, options: WorkerOptions) -> Worker:
     """Return a worker with its pools and all maintenance tasks."""
-    lease = Lease(clock=services.clock, seconds=options.lease)
-    pools = _build_pools(services, executor, lease, options)
-    guard = LeaseGuard(lease, pools, executor)
-    heartbeat = _build_heartbeat(services, lease, guard, options)
+    loop = asyncio.get_running_loop()
+    lease = Lease(
+        clock=services.clock,
+        seconds=options.lease,
+        on_revoked=lambda owner: loop.call_soon_threadsafe(cancel_revoked, pools, executor, owner),
+    )
+    pools: list[Pool] = _build_pools(services, executor, lease, options)
     maintenance = Maintenance(services, lease)
 
     def collect_errors() -> dict[str, str]:
         errors = maintenance.errors
-        if heartbeat.last_error is not None:
-            errors["heartbeat"] = heartbeat.last_error
+        if lease.last_error is not None:
+            errors["heartbeat"] = lease.last_error
         return {**errors, **options.errors()}
 
     status = WorkerStatus(services.store, lease, pools, metadata=options.metadata, errors=collect_errors)
@@ -88,14 +94,13 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         executor=executor,
         maintenance=maintenance,
         status=status,
-        on_declared_dead=guard.declared_dead,
     )
     services.notifier.listener = poller.listener
     maintenance.add(
-        guard.task,
+        guard_task(lease, pools, executor),
+        poller.task,
         reconcile_task(services, lease, maintenance, executor, [pool.load for pool in pools]),
         rescue_task(services, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
-        poller.task,
         options.scheduler.task,
         expiry_task(services),
         options.resolver.sweep_task,
@@ -112,7 +117,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         executor=executor,
         pools=pools,
         lease=lease,
-        heartbeat=heartbeat,
+        heartbeat=_build_heartbeat(services, lease, options),
         maintenance=maintenance,
         status=status,
         record_job=options.record_job,
@@ -170,18 +175,13 @@ def _build_pools(services: Services, executor: Executor, lease: Lease, options: 
     ]
 
 
-def _build_heartbeat(
-    services: Services, lease: Lease, guard: LeaseGuard, options: WorkerOptions
-) -> Heartbeat | VirtualHeartbeat:
-    if services.clock.is_virtual:
-        return VirtualHeartbeat(services.store, lease)
+def _build_heartbeat(services: Services, lease: Lease, options: WorkerOptions) -> Heartbeat | VirtualHeartbeat:
+    if isinstance(services.clock, VirtualClock):
+        return VirtualHeartbeat(lease, services.store, services.clock)
     return Heartbeat(
-        lease=lease,
+        lease,
+        LoopMonitor(options.find_blocking_run),
         open_store=options.open_store,
-        clock=services.clock,
-        on_lost=guard.declared_dead,
-        find_blocking_run=options.find_blocking_run,
-        exit_when_stuck=options.owns_process,
         shared=services.store if services.store.has_autocommit else None,
-        shorten_lease=lambda: options.owns_process and guard.shorten_lease(),
+        exit_when_stuck=options.owns_process,
     )

@@ -70,7 +70,8 @@ class IdleCheck:
         """Whether no attempt, write, dependency check, or published job is in flight."""
         if any(pool.is_starting or pool.fetcher.is_deferred for pool in self._worker.pools):
             return False
-        return self._is_quiet() and not self._has_runs() and self._worker.services.notifier.is_idle
+        is_quiet = self._writer.is_idle and self._resolver.is_idle
+        return is_quiet and not self._has_runs() and self._worker.services.notifier.is_idle
 
     def recheck(self) -> bool:
         """Search for parked runs that can start, unless nothing ran since the last search.
@@ -93,6 +94,8 @@ class IdleCheck:
         """Wait until all due work is done or every remaining handler is waiting."""
         if after_test or self._is_dirty:
             self._is_dirty = False
+            self._writer.retry()
+            await self._writer.drain(retries=False)
             await self._worker.maintenance.catch_up(self.mark_dirty)
             # A claim skips locked runs, and on a virtual clock no later poll would find them.
             self._worker.services.notifier.wake()
@@ -101,7 +104,7 @@ class IdleCheck:
         while idle_iterations < IDLE_ITERATIONS:
             await asyncio.sleep(0)
             if self._is_active():
-                await self._writer.drain()
+                await self._writer.drain(retries=False)
                 idle_iterations = 0
                 stalled = 0.0
                 await asyncio.sleep(0 if self._is_quiet() else POLL_INTERVAL)
@@ -121,7 +124,7 @@ class IdleCheck:
         return not is_quiet or worker.maintenance.is_busy or any(pool.is_starting for pool in worker.pools)
 
     def _is_quiet(self) -> bool:
-        return self._writer.is_idle and self._resolver.is_idle
+        return not self._writer.is_writing and self._resolver.is_idle
 
     def _has_runs(self) -> bool:
         return any(not pool.is_idle for pool in self._worker.pools)

@@ -24,11 +24,11 @@ from actorjobs._model.run import CancelReason
 from actorjobs._support.subprocesses import terminate_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
-from actorjobs._worker.heartbeat import Heartbeat, VirtualHeartbeat
-from actorjobs._worker.lease import Lease
-from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
+from actorjobs._worker.recovery.guard import cancel_work
+from actorjobs._worker.recovery.heartbeat import Heartbeat, VirtualHeartbeat
+from actorjobs._worker.recovery.lease import Lease
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -77,7 +77,7 @@ class Worker:
         is set. Then cancel the remaining handlers and release their runs.
         """
         try:
-            self.lease.is_draining = True
+            self.lease.drain()
             self.executor.drain()
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
             await self._wait_until_idle(grace, force_stop)

@@ -6,7 +6,6 @@ variables configure the process:
 FAULTS_EFFECTS       The directory of the log files.
 FAULTS_CONCURRENCY   The worker's concurrency.
 FAULTS_GRACE         The worker's grace period, in seconds.
-FAULTS_STEADY        If set, a slow machine does not prevent a short lease during shutdown.
 FAULTS_DIE           When to kill the process. `settle:after:3` is after the third settle.
 FAULTS_CLOCK         The offset of the wall clock, in seconds.
 """
@@ -14,7 +13,6 @@ FAULTS_CLOCK         The offset of the wall clock, in seconds.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import json
 import os
 import signal
@@ -31,7 +29,6 @@ from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._support.clock import SystemClock
-from actorjobs._worker import heartbeat
 
 WALL = time.time
 """The real wall clock, unaffected by `FAULTS_CLOCK`."""
@@ -79,15 +76,10 @@ async def work(payload: Work, ctx: aj.JobContext) -> str:
 
 @aj.job("faults:uninterruptible", queue="work")
 def uninterruptible(ctx: aj.JobContext) -> None:
-    """Keep working in a thread for as long as the first attempt's process lives.
-
-    Creating the file `hold-gil` makes it block every thread.
-    """
+    """Keep working in a thread for as long as the first attempt's process lives."""
     log_effect("start", ctx)
     while ctx.attempt == 1:
         time.sleep(0.02)
-        if (effects / "hold-gil").exists():
-            ctypes.PyDLL(None).sleep(3600)
         log_effect("tick", ctx)
 
 
@@ -127,8 +119,6 @@ def install_kill_point(spec: str) -> None:
 
 if "FAULTS_DIE" in os.environ:
     install_kill_point(os.environ["FAULTS_DIE"])
-if "FAULTS_STEADY" in os.environ:
-    heartbeat.STALL_SECONDS = 3600
 if "FAULTS_CLOCK" in os.environ:
     offset = float(os.environ["FAULTS_CLOCK"])
     real_now: Callable[[SystemClock], datetime] = SystemClock.now

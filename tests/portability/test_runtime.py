@@ -10,10 +10,11 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._codec.fingerprint import LIBRARY
+from actorjobs._model.lease import LockState
 from actorjobs._model.run import new_id
 from actorjobs._store import redact_store_url
 from actorjobs._store.backends.registry import parse_url
-from actorjobs._worker.lease import LockFile, has_died, new_owner_id, new_worker
+from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker, read_lock
 from tests.conftest import MakeRuntime
 from tests.portability import app
 from tests.portability.project import windows_only
@@ -39,9 +40,9 @@ def test_displayed_url_refers_to_the_same_file(tmp_path: Path, name: str) -> Non
 def test_lock_file_reflects_the_state_of_its_worker() -> None:
     lock = LockFile(new_owner_id())
     worker = new_worker(lock.path)
-    assert has_died(worker) is False
+    assert read_lock(worker) is LockState.HELD
     lock.mark(working=False)
-    assert has_died(worker) is None
+    assert read_lock(worker) is LockState.UNKNOWN
     lock.release()
     assert not lock.path.exists()
 

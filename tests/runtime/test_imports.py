@@ -25,7 +25,7 @@ def test_client_does_not_import_the_worker(sqlite_url: str) -> None:
     modules = subprocess.check_output([sys.executable, "-c", CLIENT, sqlite_url], text=True).split()
     unneeded = {
         "actorjobs._engine.pool",
-        "actorjobs._worker.heartbeat",
+        "actorjobs._worker.recovery.heartbeat",
         "actorjobs._isolation.parent",
         "sqlalchemy.orm",
     }

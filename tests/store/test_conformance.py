@@ -191,13 +191,13 @@ async def test_open_connection_shows_that_worker_is_alive(any_url: str) -> None:
             await observed.workers.register(worker(owner))
         await observed.workers.heartbeat("silent")
         seen = await observer.workers.list()
-        assert [info.id for info in await observer.workers.without_connection(seen)] == ["no-heartbeat"]
+        assert list(await observer.workers.session_ages(seen)) == ["silent"]
         long_ago = [replace(info, last_heartbeat_at=datetime.now(UTC) - timedelta(minutes=2)) for info in seen]
-        assert await observer.workers.without_connection(long_ago) == long_ago
+        assert (await observer.workers.session_ages(long_ago))["silent"] > 119
         await observed.close()
 
         async def are_all_disconnected() -> bool:
-            return await observer.workers.without_connection(seen) == seen
+            return not await observer.workers.session_ages(seen)
 
         await becomes(are_all_disconnected)
 

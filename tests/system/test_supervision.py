@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs._worker import lease
+from actorjobs._worker.recovery import detector
 from tests.brokers.topologies import forget
 from tests.telemetry.support.measured import Measured
 
@@ -119,7 +119,7 @@ async def test_every_component_recovers_on_each_server(any_url: str, monkeypatch
 
 
 async def assert_all_components_recover(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease, "SEARCH_SECONDS", 0)
+    monkeypatch.setattr(detector, "SEARCH_SECONDS", 0)
     monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
     measured = Measured()
     runtime = aj.Runtime(store=url, jobs=[count], queues={"default": 5}, grace=5, meter_provider=measured.provider)

@@ -7,9 +7,9 @@ from pathlib import Path
 APP = """
 import asyncio, logging
 import actorjobs as aj
-from actorjobs._worker import heartbeat
+from actorjobs._worker.recovery import loop_monitor
 
-heartbeat.WARN_AFTER_SECONDS = 3600  # A busy machine must not add a warning.
+loop_monitor.WARN_AFTER_SECONDS = 3600  # A busy machine must not add a warning.
 logging.basicConfig(level=logging.WARNING, format="%(name)s: %(message)s")
 
 async def main():

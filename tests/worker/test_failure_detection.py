@@ -13,15 +13,16 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
+from actorjobs._model.lease import Phase, phase
 from actorjobs._store import Store, open_store
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.lease import LeaseTiming
-from actorjobs._worker import lease
-from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
-from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.rescue import rescue
+from actorjobs._worker.recovery import lock_file
+from actorjobs._worker.recovery.detector import FailureDetector
+from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
 from tests.support.services import core_on
@@ -53,24 +54,24 @@ class SimulatedWorker:
 
     def __init__(self, store: Store, seconds: float = DEFAULT.seconds) -> None:
         self.clock = HostClock()
-        self.lease = Lease(clock=self.clock, seconds=seconds)
         self.lost: list[str] = []
+        self.lease = Lease(clock=self.clock, seconds=seconds, on_revoked=self.lost.append)
+        self._detector = FailureDetector(store, self.lease, self.clock)
         self.is_awake = True
         self._store = store
-        self._next_heartbeat = self._next_rescue = self.clock.at
+        self._next_rescue = self.clock.at
 
     async def tick(self) -> None:
         """Advance the clock by one tick and run the tasks that are due."""
         self.clock.at += TICK_SECONDS
-        if self.clock.at >= self._next_heartbeat:
-            await send_heartbeat(self._store, self.lease, self.lost.append)
-            self._next_heartbeat = self.clock.at + self.lease.timing.heartbeat_interval
+        if self.lease.is_due:
+            await self.lease.renew(self._store)
         if self.clock.at >= self._next_rescue:
             await self.run_rescue()
 
     async def run_rescue(self) -> None:
-        await rescue(core_on(self._store, self.clock), self.lease)
-        self._next_rescue = self.clock.at + self.lease.rescue_interval
+        await rescue(core_on(self._store, self.clock), self._detector)
+        self._next_rescue = self.clock.at + self._detector.interval
 
 
 class Fleet:
@@ -79,12 +80,13 @@ class Fleet:
     def __init__(self, store: Store, clock: WallClock) -> None:
         self.store = store
         self.clock = clock
-        self.workers = [SimulatedWorker(store) for _ in range(3)]
+        self.workers: list[SimulatedWorker] = []
         self.runs: list[str] = []
 
     async def start(self) -> None:
-        for worker in self.workers:
-            await begin_lease(self.store, worker.lease)
+        for _ in range(3):
+            self.workers.append(worker := SimulatedWorker(self.store))
+            await worker.lease.acquire(self.store)
             self.runs.append((await taken(self.store, str(worker.lease.owner))).run_id)
             await self.pass_time(1.5)  # Stagger the heartbeats.
 
@@ -92,7 +94,7 @@ class Fleet:
         for _ in range(round(seconds / TICK_SECONDS)):
             await self.clock.advance(TICK_SECONDS)
             for worker in self.workers:
-                if worker.is_awake and worker.lease.owner is not None:
+                if worker.is_awake:
                     await worker.tick()
 
     async def states(self) -> list[aj.RunState]:
@@ -105,7 +107,7 @@ LOST = aj.RunState.RETRYING
 
 @pytest.fixture
 async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
-    monkeypatch.setattr(lease, "boot_id", lambda: os.urandom(18).hex())  # Put each worker on a separate host.
+    monkeypatch.setattr(lock_file, "boot_id", lambda: os.urandom(18).hex())  # Put each worker on a separate host.
     clock = WallClock()
     store = await open_store(f"sqlite:///{tmp_path}/runs.db", namespace="default", clock=clock)
     await store.open()
@@ -113,7 +115,7 @@ async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     await fleet.start()
     yield fleet
     for worker in fleet.workers:
-        worker.lease.end()
+        await worker.lease.release(store)
     await store.close()
 
 
@@ -142,7 +144,7 @@ async def test_dead_worker_is_detected_within_twenty_seconds_despite_clock_jumps
 @pytest.mark.parametrize("seconds", [3, 15, 60])
 async def test_worker_is_judged_by_its_own_lease(fleet: Fleet, seconds: float) -> None:
     worker = SimulatedWorker(fleet.store, seconds)
-    await begin_lease(fleet.store, worker.lease)
+    await worker.lease.acquire(fleet.store)
     fleet.workers.append(worker)
     fleet.runs.append((await taken(fleet.store, str(worker.lease.owner))).run_id)
     await fleet.pass_time(20)
@@ -151,16 +153,6 @@ async def test_worker_is_judged_by_its_own_lease(fleet: Fleet, seconds: float) -
     assert await fleet.states() == [RUNNING] * 4
     await fleet.pass_time(seconds / 15 + 2 * worker.lease.timing.rescue_interval + 2 * TICK_SECONDS)
     assert await fleet.states() == [RUNNING, RUNNING, RUNNING, LOST]
-
-
-def test_lease_is_shortened_only_right_after_a_heartbeat() -> None:
-    clock = HostClock()
-    draining = Lease(clock=clock)
-    clock.at += 4
-    assert not draining.shorten()
-    draining.record_renewal(clock.at)
-    assert draining.shorten()
-    assert draining.timing.seconds == 3
 
 
 @pytest.mark.slow
@@ -172,29 +164,13 @@ async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet:
     await fleet.pass_time(60)
     sleeper.is_awake = True
     assert sleeper.lease.claiming_owner == before  # Its monotonic clock was stopped.
-    await fleet.pass_time(DEFAULT.heartbeat_interval)
+    await fleet.pass_time(DEFAULT.heartbeat_interval + TICK_SECONDS)
     assert sleeper.lost == [before]
     assert sleeper.lease.claiming_owner not in (None, before)
     await fleet.pass_time(30)
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
-@pytest.mark.slow
-async def test_workers_get_time_to_heartbeat_after_a_global_pause(fleet: Fleet) -> None:
-    """Simulate a database outage, during which time passes without heartbeats."""
-    await fleet.pass_time(20)
-    for worker in fleet.workers:
-        worker.clock.at += 60
-    for worker in fleet.workers:
-        await worker.run_rescue()
-    assert await send_heartbeat(fleet.store, fleet.workers[0].lease, fleet.workers[0].lost.append)
-    await fleet.workers[0].run_rescue()
-    assert await fleet.states() == [RUNNING] * 3
-    await fleet.pass_time(30)
-    assert await fleet.states() == [RUNNING] * 3
-
-
-@pytest.mark.slow
 async def test_worker_without_heartbeats_declares_no_other_worker_dead(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     observer, *others = fleet.workers
@@ -206,32 +182,15 @@ async def test_worker_without_heartbeats_declares_no_other_worker_dead(fleet: Fl
     assert await fleet.states() == [RUNNING] * 3
 
 
-@pytest.mark.slow
-async def test_silent_local_worker_stays_alive_until_it_surrenders_its_runs(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lease, "boot_id", lambda: "this boot")
-    local = [SimulatedWorker(fleet.store), SimulatedWorker(fleet.store)]
-    for worker in local:
-        await begin_lease(fleet.store, worker.lease)
-    fleet.workers += local
-    local[0].is_awake = False
-    await fleet.pass_time(100)
-    assert await fleet.store.workers.heartbeat(str(local[0].lease.owner)) is not None
-    local[0].lease.surrender()
-    await fleet.pass_time(20)
-    assert await fleet.store.workers.heartbeat(str(local[0].lease.owner)) is None
-
-
 def test_stalled_process_retries_the_heartbeat_before_it_is_overdue() -> None:
     clock = HostClock()
     stalled = Lease(clock=clock)
     clock.at += 40
     assert stalled.age == 40
     for _ in range(5):
-        assert stalled.overdue() == 0
+        assert stalled.check() is Phase.HOLDING
         clock.at += 1
-    assert stalled.overdue() == 45 > DEFAULT.abandon_after
+    assert stalled.check() is Phase.SURRENDERED
 
 
 @pytest.mark.parametrize(("seconds", "check_every"), [(3, 1), (15, 6)], ids=["short stalls", "blocked event loop"])
@@ -241,7 +200,7 @@ def test_only_a_long_pause_of_the_whole_process_excuses_a_late_heartbeat(seconds
     for tick in range(1, 31):
         clock.at += 0.5
         if tick % check_every == 0:
-            assert late.overdue() == tick / 2
+            assert late.check() is phase(tick / 2, late.timing)
         late.record_activity()
 
 
@@ -251,21 +210,21 @@ async def test_locked_database_does_not_age_the_only_workers_lease(tmp_path: Pat
     await store.open()
     worker = SimulatedWorker(store)
     second = SimulatedWorker(store)
-    await begin_lease(store, worker.lease)
+    await worker.lease.acquire(store)
     age = DEFAULT.cancel_after - 1
     with closing(sqlite3.connect(tmp_path / "runs.db", isolation_level=None)) as writer:
         writer.execute("BEGIN IMMEDIATE")
         worker.clock.at += age
-        assert not await send_heartbeat(store, worker.lease, worker.lost.append)
+        await worker.lease.renew(store)
         assert worker.lease.age == 0
         writer.execute("ROLLBACK")
-        await begin_lease(store, second.lease)
+        await second.lease.acquire(store)
         writer.execute("BEGIN IMMEDIATE")
         worker.clock.at += age
-        assert not await send_heartbeat(store, worker.lease, worker.lost.append)
+        await worker.lease.renew(store)
         assert worker.lease.age == age  # The second worker might still be sending heartbeats.
     for participant in (worker, second):
-        participant.lease.end()
+        await participant.lease.release(store)
     await store.close()
 
 

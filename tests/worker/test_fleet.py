@@ -290,7 +290,7 @@ async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pyte
         [alive] = await client.store.workers.list()
 
         async def has_liveness_connection() -> bool:
-            return not await client.store.workers.without_connection([alive])
+            return alive.id in await client.store.workers.session_ages([alive])
 
         await becomes(has_liveness_connection)
         assert await (await client.dispatch(echo.envelope(1))).result(timeout=TIMEOUT_SECONDS) == 1

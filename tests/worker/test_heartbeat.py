@@ -21,16 +21,19 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.lease import LockState
 from actorjobs._model.lifecycle import POISON_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.lease import LeaseTiming
-from actorjobs._worker import heartbeat
-from actorjobs._worker.heartbeat import Heartbeat, OpenStore, begin_lease, send_heartbeat
-from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_directory
 from actorjobs._worker.maintenance.rescue import Reconciler, rescue, rescue_settlements
+from actorjobs._worker.recovery import loop_monitor
+from actorjobs._worker.recovery.detector import FailureDetector
+from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
+from actorjobs._worker.recovery.lease import Lease, Write
+from actorjobs._worker.recovery.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import row_to_claim, taken
 from tests.support.services import core_on
@@ -63,66 +66,60 @@ async def test_stale_lease_prevents_claims(store: Store) -> None:
     clock = ManualClock()
     lease = Lease(clock=clock)
     assert lease.claiming_owner is None
-    await begin_lease(store, lease)
+    await lease.acquire(store)
     assert lease.claiming_owner == lease.owner is not None
     clock.at += 7.9
     assert lease.claiming_owner is not None
     clock.at += 0.2
     assert lease.claiming_owner is None
-    assert await send_heartbeat(store, lease, lambda _: None)
+    await lease.renew(store)
     assert lease.claiming_owner is not None
-    lease.end()
+    await lease.release(store)
 
 
 async def test_lease_age_includes_the_delay_of_a_slow_heartbeat(store: Store) -> None:
-    async def respond_slowly(owner: str) -> int | None:
-        rank = await store.workers.heartbeat(owner)
+    async def respond_slowly(store: Store, write: Write) -> int | None:
+        rank = await write(store)
         clock.at += 4
         return rank
 
     clock = ManualClock()
     lease = Lease(clock=clock)
-    await begin_lease(store, lease)
+    await lease.acquire(store)
     clock.at += 3
-    assert await send_heartbeat(store, lease, lambda _: None, respond_slowly)
+    await lease.renew(store, send=respond_slowly)
     assert lease.age == 4
-    lease.end()
+    await lease.release(store)
 
 
 async def test_worker_declared_dead_continues_under_a_new_id(store: Store) -> None:
-    lease = Lease(clock=aj.SystemClock())
-    await begin_lease(store, lease)
-    first = lease.owner
-    assert first is not None
-    assert await store.workers.declare_dead(await store.workers.list()) == [first]
     lost: list[str] = []
-    assert await send_heartbeat(store, lease, lost.append)
+    lease = Lease(clock=aj.SystemClock(), on_revoked=lost.append)
+    first = await lease.acquire(store)
+    assert await store.workers.declare_dead(await store.workers.list()) == [first]
+    await lease.renew(store)
+    assert (lease.claiming_owner, lease.is_due) == (None, True)
+    await lease.renew(store)
+    lease.revoke(first)  # A late poll must not end the new lease.
     assert lost == [first]
     assert lease.owner not in (None, first)
     assert [worker.is_dead for worker in await store.workers.list()] == [True, False]
-    lease.end()
+    await lease.release(store)
 
 
 @pytest.mark.parametrize("is_over_memory", [False, True])
 async def test_new_lease_reports_draining_unless_over_memory(store: Store, is_over_memory: bool) -> None:
     lease = Lease(clock=aj.SystemClock())
-    lease.is_draining = True
-    lease.is_over_memory = is_over_memory
-    await begin_lease(store, lease)
+    lease.drain(is_over_memory=is_over_memory)
+    lease.drain()
+    await lease.acquire(store)
     assert [worker.is_draining for worker in await store.workers.list()] == [not is_over_memory]
-    lease.end()
+    await lease.release(store)
 
 
 def new_heartbeat(open_store: OpenStore) -> Heartbeat:
-    clock = aj.SystemClock()
-    return Heartbeat(
-        lease=Lease(clock=clock),
-        open_store=open_store,
-        clock=clock,
-        on_lost=lambda _owner: None,
-        find_blocking_run=lambda _variables, _name: None,
-        exit_when_stuck=False,
-    )
+    monitor = loop_monitor.LoopMonitor(lambda _variables, _name: None)
+    return Heartbeat(Lease(clock=aj.SystemClock()), monitor, open_store=open_store, shared=None, exit_when_stuck=False)
 
 
 async def open_test_store(url: object) -> Store:
@@ -140,7 +137,7 @@ async def test_startup_error_is_raised_after_the_thread_has_exited() -> None:
     asyncio.get_running_loop().call_soon(time.sleep, 0.3)
     with pytest.raises(aj.StorePermissionDenied, match="access denied"):
         await lease_heartbeat.start()
-    assert not lease_heartbeat.is_running
+    assert not lease_heartbeat._thread.is_alive()
 
 
 async def test_thread_exits_when_startup_is_canceled(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,22 +161,22 @@ async def test_thread_exits_when_startup_is_canceled(store: Store, monkeypatch: 
 async def test_unlocked_file_proves_death_but_a_missing_file_does_not() -> None:
     lock = LockFile("tests-owner-1")
     worker = WorkerInfo(id="tests-owner-1", host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(lock.path))
-    assert has_died(worker) is False
+    assert read_lock(worker) is LockState.HELD
     copy = lock.path.with_suffix(".copy")
     copy.write_text("")
-    assert has_died(replace(worker, lock_path=str(copy)))
-    assert has_died(replace(worker, lock_path=str(copy), boot_id="another boot")) is None
-    assert has_died(replace(worker, lock_path=str(copy), host="elsewhere")) is None
+    assert read_lock(replace(worker, lock_path=str(copy))) is LockState.RELEASED
+    assert read_lock(replace(worker, lock_path=str(copy), boot_id="another boot")) is LockState.UNKNOWN
+    assert read_lock(replace(worker, lock_path=str(copy), host="elsewhere")) is LockState.UNKNOWN
     copy.unlink()
     lock.release()
-    assert has_died(worker) is None
+    assert read_lock(worker) is LockState.UNKNOWN
 
 
 @pytest.mark.slow
 async def test_forked_process_does_not_keep_a_dead_worker_alive() -> None:
     script = """
 import os, time
-from actorjobs._worker.lease import LockFile
+from actorjobs._worker.recovery.lock_file import LockFile
 lock = LockFile("tests-owner-5")
 if os.fork() == 0:
     time.sleep(3600)
@@ -190,7 +187,9 @@ os._exit(0)
     process = await asyncio.create_subprocess_exec(sys.executable, "-W", "ignore", "-c", script, start_new_session=True)
     try:
         await process.wait()
-        await until(lambda: has_died(worker))  # The fork needs a moment to close its copy of the lock.
+        await until(
+            lambda: read_lock(worker) is LockState.RELEASED
+        )  # The fork needs a moment to close its copy of the lock.
     finally:
         os.killpg(process.pid, signal.SIGKILL)
         path.unlink()
@@ -206,7 +205,7 @@ async def test_only_the_lock_file_of_a_dead_worker_is_deleted(store: Store, tmp_
             WorkerInfo(id=path.stem, host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(path)),
         )
     try:
-        await rescue(core_on(store), Lease(clock=aj.SystemClock()))
+        await rescue(core_on(store), FailureDetector(store, Lease(clock=aj.SystemClock()), aj.SystemClock()))
         assert not stale.exists()
         assert elsewhere.exists()
         assert alive.path.exists()
@@ -222,7 +221,8 @@ async def test_only_the_lock_file_of_a_dead_worker_is_deleted(store: Store, tmp_
 async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
     lease = Lease(clock=aj.SystemClock())
     lock_file = lock_directory() / "tests-owner-6.lock"
-    lease.rank = 3
+    lease._rank = 3
+    detector = FailureDetector(store, lease, aj.SystemClock())
     for name, lock_path in (("tests-owner-6", str(lock_file)), ("elsewhere", "")):
         await store.workers.register(
             WorkerInfo(id=name, host=host_name(), boot_id=boot_id(), pid=1, lock_path=lock_path),
@@ -230,10 +230,10 @@ async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
     run_id = (await taken(store, "tests-owner-6")).run_id
     alive = LockFile("tests-owner-7")
     try:
-        assert not await rescue(core_on(store), lease)
+        assert not await rescue(core_on(store), detector)
         assert (await store.runs.get(run_id)).state is RunState.RUNNING
         lock_file.touch()
-        await rescue(core_on(store), lease)
+        await rescue(core_on(store), detector)
         assert (await store.runs.get(run_id)).state is RunState.RETRYING
         assert not lock_file.exists()
         assert {worker.id: worker.is_dead for worker in await store.workers.list()} == {
@@ -300,7 +300,7 @@ async def test_counting_lost_attempts_can_be_disabled(
 async def test_job_that_blocks_the_loop_is_logged_and_keeps_its_lease(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(heartbeat, "WARN_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(loop_monitor, "WARN_AFTER_SECONDS", 0.3)
     monkeypatch.setattr(LeaseTiming, "heartbeat_interval", 0.2)
     lags: list[float] = []
 
@@ -384,7 +384,7 @@ async def test_orphaned_claims_are_released(make_runtime: MakeRuntime, store: St
         handle = await orphan.dispatch(Work())
     clock = ManualClock()
     lease = Lease(clock=clock)
-    await begin_lease(store, lease)
+    await lease.acquire(store)
     assert lease.owner is not None
     [result] = await store.attempts.claim_due(
         [ClaimRequest(queue="default", jobs={"test:orphan": 1}, limit=1)], lease.owner
@@ -401,4 +401,4 @@ async def test_orphaned_claims_are_released(make_runtime: MakeRuntime, store: St
     await reconciler.reconcile(dict, canceled.append)
     run = await store.runs.get(handle.id)
     assert (run.state, run.failures) == (aj.RunState.QUEUED, 0)
-    lease.end()
+    await lease.release(store)

@@ -9,8 +9,8 @@ import pytest
 
 from actorjobs._store import open_store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
-from actorjobs._worker.lease import MAX_LEADERS, Lease
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
+from actorjobs._worker.recovery.lease import MAX_LEADERS, Lease
 from tests.support.services import core_on
 from tests.support.waiting import until
 
@@ -35,7 +35,7 @@ async def new_maintenance(url: str, stack: AsyncExitStack, clock: Clock, *, olde
     store = await open_store(url, namespace="default", clock=clock)
     stack.push_async_callback(store.close)
     lease = Lease(clock=clock)
-    lease.rank = older_workers
+    lease._rank = older_workers
     return Maintenance(core_on(store, clock), lease)
 
 

@@ -17,7 +17,7 @@ from actorjobs._store.queues import poll as poll
 from actorjobs._store.queues import state as queues
 from actorjobs._store.sql.scan_cursor import ScanCursor
 from actorjobs._support.clock import SystemClock
-from actorjobs._worker.lease import new_worker
+from actorjobs._worker.recovery.lock_file import new_worker
 from tests.support.waiting import becomes, until
 
 

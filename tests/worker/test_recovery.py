@@ -11,15 +11,11 @@ from sqlalchemy import update
 
 import actorjobs as aj
 from actorjobs._cli.worker.forking import ChildPipe
-from actorjobs._store import Store, open_store
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
-from actorjobs._store.engine.workers import Workers
 from actorjobs._store.schema.tables import runs
-from actorjobs._support.lease import MIN_LEASE, LeaseTiming
-from actorjobs._worker import heartbeat
-from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance import rescue
+from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
@@ -154,51 +150,6 @@ async def test_outage_drops_progress_and_delays_a_checkpoint(
     monkeypatch.setattr(Attempts, "save_progress_updates", unreliable)
     async with make_runtime(resumable):
         await (await resumable.dispatch()).result(TIMEOUT_SECONDS)
-
-
-@pytest.mark.parametrize("stalls_first", [True, False])
-async def test_stalling_worker_drains_with_its_full_lease(
-    sqlite_url: str, monkeypatch: pytest.MonkeyPatch, stalls_first: bool
-) -> None:
-    monkeypatch.setattr(Workers, "has_name_locks", True)
-    monkeypatch.setattr(heartbeat, "STALL_SECONDS", 3600)
-    lease = Lease(clock=aj.SystemClock(), seconds=4)
-    offers: list[bool] = []
-
-    def shorten_once() -> bool:
-        offers.append(not offers)
-        lease.timing = LeaseTiming(MIN_LEASE)
-        return offers[-1]
-
-    async def open_own_store() -> Store:
-        return await open_store(sqlite_url, namespace="default", clock=aj.SystemClock())
-
-    async def has_published(seconds: float) -> bool:
-        return [(worker.lease, worker.is_draining) for worker in await store.workers.list()] == [(seconds, True)]
-
-    store = await open_own_store()
-    thread = heartbeat.Heartbeat(
-        lease=lease,
-        open_store=open_own_store,
-        clock=aj.SystemClock(),
-        on_lost=print,
-        find_blocking_run=lambda *_: None,
-        exit_when_stuck=False,
-        shorten_lease=shorten_once,
-    )
-    await thread.start()
-    try:
-        if not stalls_first:
-            lease.is_draining = True
-            await becomes(lambda: has_published(MIN_LEASE))
-        monkeypatch.setattr(heartbeat, "STALL_SECONDS", 0)
-        lease.is_draining = True
-        await becomes(lambda: has_published(4))
-        await until(lambda: lease.timing.seconds == 4)
-        assert bool(offers) != stalls_first
-    finally:
-        await thread.stop()
-        await store.close()
 
 
 async def test_runs_of_a_lost_claim_response_are_released_by_the_next_claim(

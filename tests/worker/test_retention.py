@@ -10,11 +10,10 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store import open_store
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
-from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
+from actorjobs._worker.recovery.lease import Lease
 from tests.store.conformance.support import accepted, envelope
 from tests.support.services import core_on
 
@@ -29,9 +28,9 @@ async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, mo
     leases: list[Lease] = []
     for _ in range(3):
         leases.append(Lease(clock=clock))
-        await begin_lease(store, leases[-1])
+        await leases[-1].acquire(store)
         await clock.advance(1)
-        await send_heartbeat(store, leases[-1], lambda _: None)
+        await leases[-1].renew(store)
     for run_id in await accepted(store, *(envelope() for _ in range(5))):
         await store.runs.cancel(run_id, None, None)
     await clock.advance(61)
@@ -47,11 +46,11 @@ async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, mo
     assert await remaining_after(leases[1]) == 5
     await store.workers.declare_dead([(await store.workers.list())[0]])
     for lease in leases[1:]:
-        await send_heartbeat(store, lease, lambda _: None)
+        await lease.renew(store)
     assert await remaining_after(leases[2]) == 5
     assert await remaining_after(leases[1]) == 0
     for lease in leases:
-        lease.end()
+        await lease.release(store)
     await store.close()
 
 
@@ -66,9 +65,9 @@ async def test_one_worker_records_the_backlog_once_a_minute(tmp_path: Path) -> N
     follower = Maintenance(services, leases[1])
     follower.add(BacklogRecorder(services).task)
     for lease in leases:
-        await begin_lease(store, lease)
+        await lease.acquire(store)
         await clock.advance(1)
-        await send_heartbeat(store, lease, lambda _: None)
+        await lease.renew(store)
     for minute in range(3):
         await accepted(store, envelope(), envelope(delay=3600))
         await follower.catch_up(lambda: None)
@@ -82,5 +81,5 @@ async def test_one_worker_records_the_backlog_once_a_minute(tmp_path: Path) -> N
     assert [sample.waiting for sample in samples] == [1, 2, 3]
     assert [(sample.at - samples[0].at).total_seconds() for sample in samples] == [0, 60, 120]
     for lease in leases:
-        lease.end()
+        await lease.release(store)
     await store.close()

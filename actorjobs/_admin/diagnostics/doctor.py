@@ -28,14 +28,17 @@ from actorjobs._brokers.notifier import POLICY_ADVICE, POLICY_COMPONENT, Notifie
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
+from actorjobs._model.lease import LockState
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo, WorkerInfo, WorkerMetadata, active_metadata
 from actorjobs._support.lease import LeaseTiming
 from actorjobs._support.text import plural
-from actorjobs._worker.lease import Lease, has_died
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.maintenance.retention import expire
+from actorjobs._worker.recovery.detector import FailureDetector
+from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.recovery.lock_file import read_lock
 from actorjobs.errors import BrokerUnavailable, EncryptionKeyMissing, StoreUnavailable
 
 Level: TypeAlias = Literal["ok", "warning", "error"]
@@ -202,7 +205,7 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> lis
     workers = await store.workers.list()
     now = await store.now()
     active = [worker for worker in workers if not worker.is_dead]
-    exited = [worker for worker in active if has_died(worker)]
+    exited = [worker for worker in active if read_lock(worker) is LockState.RELEASED]
     unresponsive = [
         worker for worker in active if worker in exited or _heartbeat_age(worker, now) > LeaseTiming().claim_within
     ]
@@ -476,9 +479,9 @@ def _check_policies(errors: Mapping[str, str]) -> list[Finding]:
 async def repair_store(services: Services, *, count_lost_attempts: bool) -> list[Finding]:
     """Rescue the runs of workers that are certainly dead, and expire overdue runs."""
     counter = _RepairCounter()
-    lease = Lease(clock=services.clock)
+    detector = FailureDetector(services.store, Lease(clock=services.clock), services.clock)
     services.events.subscribe(counter)
-    while await rescue(services, lease, count_lost_attempts=count_lost_attempts):
+    while await rescue(services, detector, count_lost_attempts=count_lost_attempts):
         pass
     while await expire(services):
         pass

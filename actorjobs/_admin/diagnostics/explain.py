@@ -15,6 +15,7 @@ from typing import Final
 from actorjobs._admin.diagnostics.journal import find_handled_failure, find_open_entries
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
+from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store import Store
@@ -22,7 +23,7 @@ from actorjobs._store.limits.ordering import Head
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
-from actorjobs._worker.lease import has_died
+from actorjobs._worker.recovery.lock_file import read_lock
 from actorjobs.errors import StepFailed
 
 MAX_RUNS_AHEAD: Final = 1000
@@ -158,12 +159,8 @@ async def load_workers(store: Store, now: datetime) -> list[WorkerInfo]:
 
 def _is_gone(worker: WorkerInfo, now: datetime) -> bool:
     """Check whether the worker has died, using its heartbeat as a fallback."""
-    died = has_died(worker)
-    return died or (
-        died is None
-        and worker.last_heartbeat_at is not None
-        and now - worker.last_heartbeat_at > timedelta(seconds=worker.lease)
-    )
+    silence = (now - (worker.last_heartbeat_at or now)).total_seconds()
+    return verdict(read_lock(worker), silence=silence, lease=worker.lease) is not Verdict.ALIVE
 
 
 def find_resumptions(attempts: Iterable[Attempt], latest: int) -> set[int]:

@@ -23,17 +23,17 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._isolation.bootstrap import may_fork
 from actorjobs._isolation.process_state import flush_files
 from actorjobs._model.claims import Settlement
+from actorjobs._model.lease import SESSION_TRUST_SECONDS
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
-from actorjobs._store.engine.workers import LOCK_TRUST_PERIOD
 from actorjobs._support import platform
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
-from actorjobs._worker.lease import Lease
-from actorjobs._worker.maintenance.rescue import has_silent_workers
+from actorjobs._worker.recovery.detector import has_silent_workers
+from actorjobs._worker.recovery.lease import Lease
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry._tracing.tracer import FAILURES
@@ -270,7 +270,7 @@ class _WorkerProcess:
         # A buffered read would hold a lock that Python needs at exit.
         while data := os.read(pipe, 1024):
             if OVER_MEMORY in data and self._lease is not None:
-                self._lease.is_over_memory = True
+                self._lease.drain(is_over_memory=True)
         loop.call_soon_threadsafe(self._stop.set)
 
     def _on_time_limit(self) -> None:
@@ -328,7 +328,7 @@ class _WorkerProcess:
         with suppress(StoreUnavailable, TimeoutError):
             others = [worker for worker in await store.workers.list(with_metadata=False) if worker.id != owner]
             longest_lease = max((worker.lease for worker in others), default=0)
-            async with asyncio.timeout(longest_lease + LOCK_TRUST_PERIOD.total_seconds()):
+            async with asyncio.timeout(longest_lease + SESSION_TRUST_SECONDS):
                 while not self._stop.is_set() and await has_silent_workers(store, others, self._runtime.statistics()):
                     await wait_for_event(self._stop, RESCUE_CHECK_INTERVAL)
 

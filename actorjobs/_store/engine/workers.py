@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cache
 
 from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null, or_, select, update
@@ -21,11 +21,6 @@ MAX_LEADERS = 3
 """The number of leaders, which are the workers that do fleet-wide work.
 
 There are several, so that the work continues if a leader dies.
-"""
-LOCK_TRUST_PERIOD = timedelta(minutes=1)
-"""The time since a worker's last heartbeat during which its lock proves it alive.
-
-The period is limited because a proxy may keep a dead host's connection open.
 """
 
 _ALIVE = "id = :owner AND died_at IS NULL"
@@ -46,7 +41,7 @@ def _build_heartbeat_statements(syntax: SqlSyntax, *, binds_time: bool) -> Seque
         now = ":now"
         last_heartbeat_at = "CASE WHEN last_heartbeat_at = :now THEN :at ELSE :now END"
     renew = f"""UPDATE actorjobs_workers SET last_heartbeat_at = {last_heartbeat_at}, loop_lag = :loop_lag,
-  lease = :lease, is_draining = :is_draining WHERE {_ALIVE}"""
+  is_draining = :is_draining WHERE {_ALIVE}"""
     rank = _RANK_SQL.format(now=now, fresh=syntax.seconds.format(FRESH_SECONDS))
     if syntax.has_returning:
         return [statement(syntax, f"{renew} RETURNING {rank}")]
@@ -55,9 +50,6 @@ def _build_heartbeat_statements(syntax: SqlSyntax, *, binds_time: bool) -> Seque
 
 class Workers(Repository):
     """The leases of worker processes, available as `store.workers`."""
-
-    has_name_locks = False
-    """Whether a heartbeat has locked a worker's name, which SQLite and PgBouncer rule out."""
 
     @writes
     def register(self, connection: Connection, worker: WorkerInfo) -> datetime:
@@ -84,9 +76,7 @@ class Workers(Repository):
         """Save the import paths of this process's handlers, for clients without the jobs."""
         self._context.scripts.save(connection)
 
-    async def heartbeat(
-        self, owner: str, *, loop_lag: float = 0.0, lease: float = DEFAULT_LEASE, is_draining: bool = False
-    ) -> int | None:
+    async def heartbeat(self, owner: str, *, loop_lag: float = 0.0, is_draining: bool = False) -> int | None:
         """Renew the lease and count the older active workers, up to `MAX_LEADERS`.
 
         Workers that are draining or have a stalled event loop are not counted. Workers
@@ -95,13 +85,13 @@ class Workers(Repository):
 
         Other workers treat a change in `last_heartbeat_at` as proof of life. While a
         worker cannot send heartbeats, its open connection is the proof instead (see
-        `without_connection`). Idle connections are therefore closed before the
+        `session_ages`). Idle connections are therefore closed before the
         heartbeat, so that the connection used for the heartbeat stays open.
 
         Returns:
             The number of older workers, or `None` if this worker was declared dead.
         """
-        status = {"loop_lag": loop_lag, "lease": lease, "is_draining": is_draining}
+        status = {"loop_lag": loop_lag, "is_draining": is_draining}
         await self._context.database.close_idle()
         return await self._context.database.write(
             lambda connection: self._send_heartbeat(connection, owner, status), only="one write"
@@ -121,22 +111,16 @@ class Workers(Repository):
     def _lock_name(self, connection: Connection, owner: str) -> None:
         if connection.info.get(_LOCK_INFO_KEY) != owner and self._context.dialect.lock_name(connection, owner):
             connection.info[_LOCK_INFO_KEY] = owner
-            self.has_name_locks = True
 
     @reads
-    def without_connection(self, connection: Connection, silent: Sequence[WorkerInfo]) -> Sequence[WorkerInfo]:
-        """Return the workers that are not proven alive by an open connection.
-
-        A connection counts only within `LOCK_TRUST_PERIOD` of the last heartbeat.
-        """
-        since = self._context.now(connection) - LOCK_TRUST_PERIOD
-        return [
-            worker
+    def session_ages(self, connection: Connection, silent: Sequence[WorkerInfo]) -> dict[str, float]:
+        """Return the seconds since the last heartbeat of each worker whose session is open."""
+        now = self._context.now(connection)
+        return {
+            worker.id: (now - worker.last_heartbeat_at).total_seconds()
             for worker in silent
-            if worker.last_heartbeat_at is None
-            or worker.last_heartbeat_at < since
-            or not self._context.dialect.is_locked(connection, worker.id)
-        ]
+            if worker.last_heartbeat_at is not None and self._context.dialect.is_locked(connection, worker.id)
+        }
 
     @writes
     def unregister(self, connection: Connection, owner: str) -> None:

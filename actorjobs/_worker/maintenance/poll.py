@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -11,9 +11,9 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._store.records import PollResult
-from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
+from actorjobs._worker.recovery.lease import Lease
 
 POLL_INTERVAL = 0.9
 BUSY_POLL_INTERVAL = 0.5
@@ -33,7 +33,6 @@ class Poller:
     executor: Executor
     maintenance: Maintenance
     status: WorkerStatus
-    on_declared_dead: Callable[[str], None]
 
     @property
     def task(self) -> MaintenanceTask:
@@ -77,9 +76,8 @@ class Poller:
         self.maintenance.reported = None  # If the query fails, every maintenance task runs.
         result = await store.queues.poll(owner or "", None if for_all else [pool.queue for pool in self.pools])
         self.maintenance.reported = result.sweeps
-        if result.is_dead and owner is not None and owner == self.lease.owner:
-            self.lease.end()
-            self.on_declared_dead(owner)
+        if result.is_dead and owner is not None:
+            self.lease.revoke(owner)
         self._apply(result)
         self.services.notifier.record_poll(result, for_all=for_all)
 

@@ -5,7 +5,7 @@ Every change is a conditional write, so several workers can rescue concurrently.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -20,8 +20,9 @@ from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._support.lease import LeaseTiming
-from actorjobs._worker.lease import Lease, find_stale_locks, has_died, remove_lock_file
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
+from actorjobs._worker.recovery.detector import FailureDetector
+from actorjobs._worker.recovery.lease import Lease
 from actorjobs.errors import StoreUnavailable, ValueRejected
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
 
@@ -32,17 +33,18 @@ ORPHANED_AFTER_SECONDS = 10.0
 def rescue_task(
     services: Services, lease: Lease, maintenance: Maintenance, *, count_lost_attempts: bool
 ) -> MaintenanceTask:
-    async def run() -> bool | float:
-        is_only_worker = not maintenance.may_have_work("rescue")
-        if is_only_worker and lease.is_polling_leader and not lease.may_have_lost_runs({lease.owner or ""}):
-            return False
-        try:
-            return await rescue(services, lease, count_lost_attempts=count_lost_attempts) or lease.rescue_interval
-        except StoreUnavailable:
-            lease.record_outage()  # The outage may be too brief to affect this lease, but not a shorter one.
-            raise
+    detector = FailureDetector(services.store, lease, services.clock)
 
-    return MaintenanceTask(name="rescue", interval=LeaseTiming().rescue_interval, run=run)
+    async def run() -> bool | float:
+        has_peers = maintenance.may_have_work("rescue")
+        try:
+            has_more = await rescue(services, detector, has_peers=has_peers, count_lost_attempts=count_lost_attempts)
+        except StoreUnavailable:
+            detector.record_outage()  # The outage may be too brief to affect this lease, but not a shorter one.
+            raise
+        return has_more or detector.interval
+
+    return MaintenanceTask(name="rescue", interval=LeaseTiming().rescue_interval, run=run, virtual_interval=0)
 
 
 def reconcile_task(
@@ -57,56 +59,22 @@ def reconcile_task(
         if executor.running or maintenance.may_have_work("reconcile"):
             await reconciler.reconcile(running, partial(executor.cancel, reason=CancelReason.LOST))
 
-    return MaintenanceTask(name="reconcile", interval=LeaseTiming().heartbeat_interval, run=run)
+    interval = LeaseTiming().heartbeat_interval
+    return MaintenanceTask(name="reconcile", interval=interval, run=run, virtual_interval=interval)
 
 
-async def rescue(services: Services, lease: Lease, *, count_lost_attempts: bool = True) -> bool:
-    """Requeue the runs of dead workers, and return `True` if there may be more.
-
-    The polling leaders monitor all workers. Every other worker checks only the lock
-    files on its own host. With `count_lost_attempts`, a run that may have killed its
-    worker becomes a poison candidate after two lost attempts. See `decide`.
-    """
-    store = services.store
-    listed_at = lease.now()
-    unlocked = () if lease.is_polling_leader else find_stale_locks(lease.checked_stale_owners)
-    if not (unlocked or lease.is_polling_leader):
+async def rescue(
+    services: Services, detector: FailureDetector, *, has_peers: bool = True, count_lost_attempts: bool = True
+) -> bool:
+    """Requeue the runs of dead workers, and return `True` if there may be more."""
+    if not await detector.check(has_peers=has_peers):
         return False
-    workers = await store.workers.list(None if lease.is_polling_leader else unlocked, with_metadata=False)
-    if any(worker.id == lease.owner and worker.is_dead for worker in workers):
-        return False  # The heartbeat will detect this and start a new lease.
-    exited, silent = await _detect_failures(store, lease, workers, listed_at)
-    declared = await _declare_dead(store, exited, silent)
-    lease.checked_stale_owners.update(unlocked)
-    active = {worker.id for worker in workers if not worker.is_dead} - declared
-    if lease.is_polling_leader and not lease.may_have_lost_runs(active):
-        return False
-    lost = await store.attempts.lost(RESCUE_LIMIT)
+    lost = await services.store.attempts.lost(RESCUE_LIMIT)
     if not lost:
-        lease.mark_no_lost_runs()
+        detector.record_empty_search()
         return False
     made_progress = await _requeue(services, lost, count_lost_attempts=count_lost_attempts)
     return made_progress and len(lost) == RESCUE_LIMIT
-
-
-async def _detect_failures(
-    store: Store, lease: Lease, workers: Sequence[WorkerInfo], listed_at: float
-) -> tuple[Sequence[WorkerInfo], Sequence[WorkerInfo]]:
-    """Return the workers that have exited, and the workers that have gone silent."""
-    exited = [worker for worker in workers if worker.id != lease.owner and has_died(worker)]
-    silent = lease.find_expired(workers, listed_at) if lease.is_polling_leader else []
-    disconnected = await store.workers.without_connection(silent) if silent else ()
-    return exited, disconnected
-
-
-async def _declare_dead(store: Store, exited: Sequence[WorkerInfo], silent: Sequence[WorkerInfo]) -> set[str]:
-    """Declare workers dead, delete their lock files, and return the newly dead IDs."""
-    failed = [*(worker for worker in exited if not worker.is_dead), *silent]
-    declared: set[str] = set(await store.workers.declare_dead(failed)) if failed else set()
-    for worker in exited:
-        if worker.is_dead or worker.id in declared:
-            remove_lock_file(worker)
-    return declared
 
 
 async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_attempts: bool) -> bool:
@@ -203,16 +171,6 @@ def lost_settlement(claim: Claim, *, counts: bool = True, is_prime_suspect: bool
     error = ErrorInfo(name="WorkerLost", message=f"Worker {claim.owner} died or lost its lease during the attempt.")
     decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_prime_suspect=is_prime_suspect))
     return Settlement(claim=claim, outcome=Outcome.LOST, decision=decision, error=error)
-
-
-async def has_silent_workers(store: Store, seen: Sequence[WorkerInfo], queues: Container[str]) -> bool:
-    """Return whether a worker has sent no heartbeat since `seen`, but holds runs of the queues."""
-    heartbeats = {worker.id: worker.last_heartbeat_at for worker in seen}
-    for worker in await store.workers.list(list(heartbeats), with_metadata=False) if seen else ():
-        is_silent = worker.last_heartbeat_at == heartbeats[worker.id] and has_died(worker) is not False
-        if is_silent and any(claim.queue in queues for claim in await store.attempts.running(worker.id)):
-            return True
-    return False
 
 
 class Reconciler:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from actorjobs._engine.pool import Pool
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerMetadata
-from actorjobs._worker.lease import Lease
+from actorjobs._worker.recovery.lease import Lease
 
 
 class WorkerStatus:

@@ -12,7 +12,8 @@ from typing import Any
 from actorjobs._engine.services import Services
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import Periodic
-from actorjobs._worker.lease import Lease
+from actorjobs._worker.recovery.lease import Lease
+from actorjobs.errors import StoreUnavailable
 
 FALLBACK_INTERVAL = 60.0
 """Seconds after which an on-demand task runs even if no poll has reported work."""
@@ -115,8 +116,11 @@ class Maintenance:
             if task.virtual_interval is None or elapsed < task.virtual_interval:
                 continue
             self._last_run[task.name] = now
-            while (delay := await self._run(task)) is True:
-                pass
+            try:
+                while (delay := await self._run(task)) is True:
+                    pass
+            except StoreUnavailable:  # An outage must not stop the clock, or no lease could expire.
+                continue
             if task.name in self._stops:
                 self._stops.pop(task.name).cancel()
             if task.stops_virtual_clock and delay is not None:

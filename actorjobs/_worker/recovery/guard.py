@@ -1,0 +1,52 @@
+"""Stop local work that other workers may already have taken over."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from actorjobs._engine.executor import Executor
+from actorjobs._engine.pool import Pool
+from actorjobs._model.lease import Phase
+from actorjobs._model.run import CancelReason
+from actorjobs._worker.maintenance.task import MaintenanceTask
+from actorjobs._worker.recovery.lease import Lease
+
+logger = logging.getLogger("actorjobs.worker")
+
+_CANCELING = 'Canceling running handlers, except those with on_lease_loss="continue".'
+
+
+def guard_task(lease: Lease, pools: Sequence[Pool], executor: Executor) -> MaintenanceTask:
+    """Return the task that acts on the phase of the lease."""
+    phase = Phase.CLAIMING
+
+    async def run() -> float:
+        nonlocal phase
+        previous, phase = phase, lease.check()
+        if phase >= Phase.CANCELING:
+            if previous < Phase.CANCELING and executor.running:
+                logger.error("The lease has not been renewed for %.1f s. %s", lease.age, _CANCELING)
+            cancel_work(pools, executor, CancelReason.LOST)
+        if phase is Phase.SURRENDERED:
+            executor.abandon_all(CancelReason.LOST)
+        return lease.timing.check_interval  # Without jitter.
+
+    return MaintenanceTask(name="lease guard", interval=lease.timing.check_interval, run=run, virtual_interval=0)
+
+
+def cancel_revoked(pools: Sequence[Pool], executor: Executor, owner: str) -> None:
+    """Stop the work that was claimed under a revoked lease."""
+    logger.error("Worker %s was declared dead, and continues under a new ID. %s", owner, _CANCELING)
+    for pool in pools:
+        pool.release_unstarted()
+    for attempt in list(executor.running.values()):
+        if attempt.claim.owner == owner:
+            attempt.cancel(CancelReason.LOST)
+
+
+def cancel_work(pools: Sequence[Pool], executor: Executor, reason: CancelReason) -> None:
+    """Release the runs that have not started, and cancel the running handlers."""
+    for pool in pools:
+        pool.release_unstarted()
+    executor.cancel_all(reason)

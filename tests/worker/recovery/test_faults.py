@@ -1,0 +1,191 @@
+"""Kill, freeze, and disconnect real workers on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+import actorjobs as aj
+from tests.conftest import MakeRuntime
+from tests.support.fleet import Fleet, Host
+
+HOUR = 3600
+
+
+@dataclass
+class Call:
+    host: Host
+    started_at: float
+    ended_at: float = math.inf
+
+
+calls: list[Call] = []
+
+
+@aj.job("fleet:work", timeout=None)
+async def work(ctx: aj.JobContext[Host], seconds: float = HOUR) -> int:
+    clock = ctx.app.clock
+    calls.append(call := Call(ctx.app, clock.monotonic()))
+    try:
+        await clock.sleep(seconds)
+    finally:
+        call.ended_at = clock.monotonic()
+    return ctx.attempt
+
+
+@aj.job("fleet:stubborn")
+async def stubborn(ctx: aj.JobContext[Host]) -> None:
+    with suppress(asyncio.CancelledError):
+        await ctx.app.clock.sleep(HOUR)
+    await ctx.app.clock.sleep(HOUR)
+
+
+@pytest.fixture(autouse=True)
+def clear_calls() -> None:
+    calls.clear()
+
+
+@pytest.fixture
+async def fleet(sqlite_url: str) -> AsyncIterator[Fleet]:
+    async with Fleet(sqlite_url, work, stubborn) as fleet:
+        yield fleet
+
+
+async def start_pair(fleet: Fleet, seconds: float = HOUR, **options: float) -> tuple[Host, Host, str]:
+    """Return a worker that is performing a run, an idle worker, and the ID of the run."""
+    handle = await fleet.client.dispatch(work.envelope(seconds))
+    return await fleet.start(**options), await fleet.start(), handle.id
+
+
+async def outcomes(fleet: Fleet, run_id: str) -> list[str]:
+    return [attempt.outcome for attempt in await fleet.client.runs.attempts(run_id)]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("lease", [15, 3, 60])
+async def test_killed_worker_loses_its_run_after_its_own_lease(fleet: Fleet, lease: float) -> None:
+    holder, observer, run_id = await start_pair(fleet, lease=lease)
+    holder.kill()
+    await fleet.clock.advance(hours=2)
+    assert calls[1].host is observer
+    assert lease <= calls[1].started_at <= lease * 1.1
+    assert await outcomes(fleet, run_id) == ["lost", "succeeded"]
+
+
+async def test_open_session_keeps_a_frozen_worker_alive_for_a_minute(any_url: str) -> None:
+    async with Fleet(any_url, work) as fleet:
+        holder, _, _ = await start_pair(fleet)
+        holder.freeze()
+        await fleet.clock.advance(65)
+        assert 60 <= calls[1].started_at <= 62
+
+
+async def test_lock_file_tells_a_frozen_worker_from_a_killed_one(sqlite_url: str) -> None:
+    async with Fleet(sqlite_url, work, same_host=True) as fleet:
+        holder, observer, _ = await start_pair(fleet)
+        holder.freeze()
+        await fleet.clock.advance(20)
+        assert len(calls) == 1
+        holder.kill()
+        await fleet.clock.settle()
+        assert calls[1].host is observer
+
+
+@pytest.mark.parametrize("same_host", [False, True])
+async def test_disconnected_worker_stops_its_handler_before_the_takeover(sqlite_url: str, same_host: bool) -> None:
+    async with Fleet(sqlite_url, work, same_host=same_host) as fleet:
+        holder, observer, run_id = await start_pair(fleet)
+        holder.disconnect()
+        await fleet.clock.advance(17)
+        assert 10 <= calls[0].ended_at <= 11.1
+        assert calls[1].host is observer
+        assert calls[1].started_at >= 15
+        assert "lease" in holder.runtime.health
+        holder.reconnect()
+        await fleet.clock.advance(3)
+        assert not holder.runtime.health
+        assert await outcomes(fleet, run_id) == ["lost", "running"]
+
+
+async def test_handler_that_ignores_cancellation_is_abandoned_within_the_lease(fleet: Fleet) -> None:
+    await fleet.client.dispatch(stubborn.envelope())
+    holder = await fleet.start()
+    holder.disconnect()
+    await fleet.clock.advance(13.9)
+    assert holder.runtime.statistics()["default"].busy == 1
+    await fleet.clock.advance(0.2)
+    assert holder.runtime.statistics()["default"].busy == 0
+
+
+async def test_thawed_worker_is_fenced_and_continues_under_a_new_id(fleet: Fleet) -> None:
+    holder, _, run_id = await start_pair(fleet, seconds=10)
+    old_id = holder.lease.owner
+    holder.freeze()
+    await fleet.clock.advance(17)
+    holder.thaw()
+    await fleet.clock.advance(10)
+    assert calls[0].ended_at < calls[1].ended_at
+    assert (await fleet.client.runs.get(run_id)).result == 2
+    assert holder.lease.claiming_owner not in (None, old_id)
+
+
+async def test_thawed_worker_cancels_the_handlers_of_its_revoked_lease(fleet: Fleet) -> None:
+    holder, _, _ = await start_pair(fleet)
+    holder.freeze()
+    await fleet.clock.advance(17)
+    holder.thaw()
+    await fleet.clock.settle()
+    assert calls[0].ended_at == fleet.clock.monotonic()
+
+
+async def test_brief_outage_cancels_nothing_and_delays_the_settlement(fleet: Fleet) -> None:
+    holder, _, run_id = await start_pair(fleet, seconds=8.5)
+    holder.disconnect()
+    await fleet.clock.advance(9)
+    assert await outcomes(fleet, run_id) == ["running"]
+    holder.reconnect()
+    await fleet.clock.settle()
+    assert await outcomes(fleet, run_id) == ["succeeded"]
+
+
+@pytest.mark.parametrize(("fault", "repair"), [("freeze", "thaw"), ("disconnect", "reconnect")])
+async def test_workers_get_a_full_lease_to_return_from_a_shared_fault(fleet: Fleet, fault: str, repair: str) -> None:
+    holder, observer, run_id = await start_pair(fleet)
+    for host in fleet.hosts:
+        getattr(host, fault)()
+    await fleet.clock.advance(20)
+    getattr(observer, repair)()
+    await fleet.clock.advance(13)
+    getattr(holder, repair)()
+    await fleet.clock.advance(5)
+    assert await outcomes(fleet, run_id) == (["running"] if fault == "freeze" else ["interrupted", "running"])
+
+
+async def test_month_passes_in_a_few_heartbeats_and_loses_no_lease(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @aj.job("fleet:month", timeout=None)
+    async def month() -> None:
+        await clock.sleep(29 * 24 * HOUR)
+
+    clock = aj.VirtualClock()
+    heartbeats: list[str] = []
+    async with make_runtime(month, clock=clock) as runtime, make_runtime(month, clock=clock):
+        workers = runtime.store.workers
+        send = workers.heartbeat
+        monkeypatch.setattr(
+            workers, "heartbeat", lambda owner, **status: heartbeats.append(owner) or send(owner, **status)
+        )
+        handle = await runtime.dispatch(month.envelope())
+        await clock.advance(days=30)
+        run = await handle.run()
+        assert (run.state, run.attempt) == (aj.RunState.SUCCEEDED, 1)
+        assert [(worker.is_dead, worker.last_heartbeat_at) for worker in await workers.list()] == [
+            (False, clock.now())
+        ] * 2
+    assert len(heartbeats) == 2
