@@ -426,7 +426,8 @@ class Runs:
             children: Whether to also cancel the runs that it has dispatched so far, at
                 any depth. Runs that it dispatches while compensating are not canceled.
             force: Whether to stop a durable run without letting it compensate, even in
-                the middle of a step.
+                the middle of a step. This also releases the `Concurrency` and `Ordered`
+                keys of a run whose thread is still running.
 
         Returns:
             The run after the change.
@@ -484,7 +485,8 @@ class Runs:
             reason: An explanation to record with the change.
             by: The name to record as the principal. In the audit log, a name set with
                 `acting_as` takes precedence.
-            force: Whether to stop durable runs without letting them compensate.
+            force: Whether to stop durable runs without letting them compensate, and to
+                release the keys of runs whose threads are still running.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 

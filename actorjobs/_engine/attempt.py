@@ -22,6 +22,7 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
+from actorjobs._support.threads import AttemptThreads, current_threads
 from actorjobs._tasks import start_task
 from actorjobs.errors import IgnoredCancellation
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
@@ -85,7 +86,8 @@ class RunningAttempt:
     """One attempt, from the call of its handler to its settlement.
 
     A handler that ignores cancellation, or stays in a shielded anyio scope, is
-    abandoned after `CANCEL_GRACE_SECONDS`.
+    abandoned after `CANCEL_GRACE_SECONDS`. If `keeps_claim` is true, the attempt is
+    *held* instead. It lends out its slot, and stays unsettled until its threads return.
     """
 
     ctx: JobContext[Any]
@@ -120,6 +122,12 @@ class RunningAttempt:
         self._cancellation: Cancellation | None = None
         self._result: asyncio.Future[CallResult] = asyncio.get_running_loop().create_future()
         self._timers: list[Timer] = []
+        self.threads = AttemptThreads()
+        self._hold: asyncio.Task[None] | None = None
+        self._is_overdue = False
+        self._is_released = False
+        self._outlasts_lease = False
+        """Whether the handler uses a thread, and a lost lease is the only reason to stop it."""
 
     @property
     def seconds(self) -> float:
@@ -136,9 +144,30 @@ class RunningAttempt:
         return self._result.done()
 
     @property
-    def is_executing(self) -> bool:
-        """Whether the handler has started and not returned, even if it was abandoned."""
-        return self._task is not None and not self._task.done()
+    def caller(self) -> RunningAttempt:
+        """The attempt that calls the handler, which differs for the members of a shared call."""
+        return self
+
+    @property
+    def has_running_threads(self) -> bool:
+        """Whether a `def` handler or step is executing, and has not been abandoned."""
+        return bool(self.caller.threads.calls) and not self.is_finished
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the attempt would have been settled by now, if not for a thread."""
+        return self.caller._hold is not None and self.has_running_threads
+
+    @property
+    def keeps_claim(self) -> bool:
+        """Whether settling now could start work that must not overlap the attempt's threads.
+
+        This stays true after the threads have returned, so that their result is recorded.
+        """
+        if self._is_released:
+            return False
+        uses_threads = self.has_running_threads or self._hold is not None
+        return self._outlasts_lease or (self.threads.is_exclusive and uses_threads)
 
     @property
     def is_completing(self) -> bool:
@@ -184,6 +213,7 @@ class RunningAttempt:
         was called, it supplies the result unless the handler raises.
         """
         self._started_after = self._clock.monotonic() - self._claimed_at
+        variables.run(current_threads.set, self.threads)
         if self.slot.loan is not None:
             variables.run(slot_loan.set, self.slot.loan)
         if self.span is not None:
@@ -201,6 +231,8 @@ class RunningAttempt:
         finally:
             for timer in self._timers:
                 timer.cancel()
+            if self._hold is not None:
+                self._hold.cancel()
         if self._completion is not None and not isinstance(result, BaseException):
             result = await self._completion()
         supervisor = self.supervisor
@@ -219,9 +251,15 @@ class RunningAttempt:
         """Cancel the handler. If it is already canceled, keep the first reason."""
         if reason is CancelReason.LOST and self.survives_lease:
             return
-        if self._task is None or self._result.done() or self.ctx.cancel_reason is not None:
+        if self._task is None or self._result.done():
+            return
+        if self.ctx.cancel_reason is not None or self._task.done():
+            if reason in (CancelReason.TIMEOUT, CancelReason.CANCELED):
+                self._outlasts_lease = False
+                self._review()
             return
         self.ctx.cancel_reason = reason
+        self._outlasts_lease = reason is CancelReason.LOST and (self.has_running_threads or not self.is_cancelable)
         # Shields do not defer a suspension, because the handler requested it and its `await` never returns.
         if self.is_on_loop and reason is not CancelReason.SUSPENDED:
             self._cancellation = Cancellation(self._task)
@@ -233,6 +271,8 @@ class RunningAttempt:
 
     def request_cancel(self, *, force: bool) -> None:
         """Cancel the run, through the context's supervisor unless `force` is set."""
+        if force:
+            self.caller.release()
         if force or self.supervisor is None:
             self.cancel(CancelReason.CANCELED)
         else:
@@ -251,12 +291,48 @@ class RunningAttempt:
         """Return the current time according to the store's clock."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._claimed_at)
 
+    async def wait_finished(self) -> None:
+        """Wait until the handler has ended or has been abandoned."""
+        await asyncio.wait({self.caller._result})
+
     def abandon(self) -> None:
-        """Stop waiting for the handler, which frees its run and its slot."""
-        if self._result.done():
-            return
-        if self._cancellation is not None:
+        """Free the handler's slot, and also its run unless the attempt keeps its claim."""
+        self._is_overdue = True
+        if self._cancellation is not None and not self.is_finished:
             self._cancellation.force()
+        self._review()
+
+    def release(self) -> None:
+        """Allow the attempt to be settled while its threads are still running."""
+        self._is_released = True
+        self._review()
+
+    def _review(self) -> None:
+        """Finish, hold, or abandon the attempt, once its handler has ended or is overdue."""
+        task = self._task
+        if task is None or self._result.done() or not (task.done() or self._is_overdue):
+            return
+        if task.done() and not (self.threads.calls and self.keeps_claim):
+            self._result.set_result(asyncio.CancelledError() if task.cancelled() else task.result())
+        elif not self.keeps_claim:
+            self._give_up(task)
+        elif self._hold is None:
+            self._hold = start_task(self._wait_for_threads(task))
+
+    async def _wait_for_threads(self, task: asyncio.Task[CallResult]) -> None:
+        logger.warning(
+            "Run %s (%s) has a thread that cannot be interrupted. The run keeps its claim until the thread returns.",
+            self.claim.run_id,
+            self.claim.job,
+        )
+        with self.slot.loan or nullcontext():
+            await asyncio.wait({task})
+            await self.threads.wait()
+        self._review()
+
+    def _give_up(self, task: asyncio.Task[CallResult]) -> None:
+        if not (self.is_cancelable or self.threads.calls):
+            task.cancel()  # Otherwise, slow middleware could start the thread after the settlement.
         logger.error(
             "Run %s (%s) ignored its cancellation (%s). Abandoning the handler to free its slot.",
             self.claim.run_id,
@@ -268,11 +344,13 @@ class RunningAttempt:
         )
 
     def _on_task_done(self, task: asyncio.Task[CallResult]) -> None:
-        result = asyncio.CancelledError() if task.cancelled() else task.result()
         if not self._result.done():
-            self._result.set_result(result)
-        elif isinstance(result, BaseException):
-            codec.clear_frames(result)  # The handler was abandoned earlier, so its error is discarded.
+            self._review()
+        elif not task.cancelled() and isinstance(error := task.result(), BaseException) and self._is_discarded(error):
+            codec.clear_frames(error)
+
+    def _is_discarded(self, error: BaseException) -> bool:
+        return self._result.cancelled() or self._result.result() is not error
 
     def complete(self, confirm: Callable[[], Awaitable[CallResult]]) -> None:
         """Note that the handler commits its own success, which `confirm` verifies later.

@@ -63,6 +63,7 @@ class Executor:
         new_context: ContextFactory,
         isolated_runner: Runner | None,
         on_lease_loss: str,
+        is_exclusive: Callable[[Claim], bool],
     ) -> None:
         """Create an executor.
 
@@ -73,9 +74,12 @@ class Executor:
             isolated_runner: Runs the jobs that set `isolation=`. Without it, they run
                 in this process.
             on_lease_loss: The default for jobs that do not set this option.
+            is_exclusive: Returns whether other runs may be waiting for a run to stop
+                executing. Such a run is not settled while it has a running thread.
         """
         self.on_lease_loss = on_lease_loss
         self._services = services
+        self._is_exclusive = is_exclusive
         self.settle = settle
         self._new_context = new_context
         self._runner: Runner = InProcessRunner(services)
@@ -86,6 +90,24 @@ class Executor:
         self._unstarted: dict[str, tuple[Claim, asyncio.Event]] = {}
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
+
+    @property
+    def has_running_threads(self) -> bool:
+        """Whether any unsettled attempt is executing in a thread. Thread-safe."""
+        return any(attempt.has_running_threads for attempt in list(self.running.values()))
+
+    @property
+    def held_runs(self) -> set[str]:
+        """The IDs of the runs that stay claimed only because a thread has not returned."""
+        return {run_id for run_id, attempt in self.running.items() if attempt.is_held}
+
+    def find_stale_thread(self, claim: Claim) -> RunningAttempt | None:
+        """Return an earlier attempt of the claimed runs that is still executing in a thread."""
+        for run in (claim, *claim.followers):
+            earlier = self.running.get(run.run_id)
+            if earlier is not None and earlier.has_running_threads:
+                return earlier
+        return None
 
     async def perform(self, claim: Claim, slot: Slot) -> Settlement:
         """Perform one attempt and return its settlement.
@@ -135,6 +157,7 @@ class Executor:
         definition = self._services.registry.jobs[claim.job]
         runner = self.select_runner(definition, attempt.slot)
         attempt.configure(definition, isolated=runner.is_isolated, on_lease_loss=self.on_lease_loss)
+        attempt.threads.is_exclusive = self._is_exclusive(claim)
         attempt.ctx = await self._new_context(attempt, definition)
         return definition, runner
 
@@ -230,8 +253,13 @@ class Executor:
             attempt.cancel(reason)
 
     def abandon_all(self, reason: CancelReason) -> None:
-        """Abandon the handlers that have ignored their cancellation."""
+        """Abandon the handlers that have ignored their cancellation.
+
+        An attempt that keeps its claim is held instead, except at shutdown.
+        """
         for attempt in list(self.running.values()):
+            if reason is CancelReason.SHUTDOWN:
+                attempt.caller.release()
             if attempt.ctx.cancel_reason is not None or reason is not CancelReason.LOST:
                 attempt.abandon()
 

@@ -17,7 +17,6 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-import anyio.to_thread
 from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
@@ -38,6 +37,7 @@ from actorjobs._support.framework_hooks import (
     find_test_thread,
 )
 from actorjobs._support.lifetime import extend_lifetime
+from actorjobs._support.threads import ThreadCall
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
@@ -128,7 +128,8 @@ async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Exe
         return await test_thread.call_sync(work)
     if isinstance(threads, Executor):
         return unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
-    return unwrap_result(*await anyio.to_thread.run_sync(_capture_result, work, limiter=threads))
+    call: ThreadCall[tuple[Any, BaseException | None]] = ThreadCall()
+    return unwrap_result(*await call.run(partial(_capture_result, work), threads, shield=True))
 
 
 def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:

@@ -26,7 +26,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
 from actorjobs._model.claims import Claim, ClaimDue, Settlement, release_claim
 from actorjobs._model.retry import Exponential
-from actorjobs._model.run import RunState
+from actorjobs._model.run import CancelReason, RunState
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.framework_hooks import call_with_hooks
@@ -387,6 +387,13 @@ class Pool:
         started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
+            if (stale := self._executor.find_stale_thread(claim)) is not None:
+                # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
+                stale.cancel(CancelReason.LOST)
+                with slot.loan:
+                    await stale.wait_finished()
+                self._release(claim)  # The run may have been canceled or rescued again in the meantime.
+                return
             if claim.lost_attempts:
                 isolated = await self._isolate(claim)
                 if isolated is None:

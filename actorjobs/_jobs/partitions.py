@@ -287,6 +287,11 @@ class Partitions:
             rules[key] = rule
         return None if rule is NO_RULE else rule
 
+    def limits_concurrency(self, partition_key: str) -> bool:
+        """Return `True` if a partition key includes a `Concurrency` or `Ordered` key."""
+        rules = map(self.rule, parse_limit_keys(partition_key))
+        return bool(partition_key) and any(rule is not None and rule.concurrency is not None for rule in rules)
+
     def adopt(self, limits: Mapping[str, Mapping[str, Any]]) -> None:
         """Enforce a newer worker's limits for keys that this code does not declare."""
         adopted = dict(self._adopted)

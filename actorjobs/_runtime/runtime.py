@@ -324,7 +324,8 @@ class Runtime(DispatchMixin, Dispatcher):
                 `None`. Defaults to all queues.
             worker_process: Whether the process is a dedicated worker. If its event
                 loop is blocked for minutes, a dedicated worker exits, whereas an
-                embedded runtime only surrenders its lease.
+                embedded runtime only surrenders its lease. If a handler's thread
+                outlasts `close`, a dedicated worker keeps that run until it exits.
 
         Raises:
             InvalidOption: The runtime is already open, or a setting is invalid.

@@ -443,6 +443,7 @@ class RuntimeSession(Client):
             new_context=new_context,
             isolated_runner=isolated_runner,
             on_lease_loss=self.settings.on_lease_loss,
+            is_exclusive=lambda claim: self.services.registry.partitions.limits_concurrency(claim.partition_key),
         )
 
     def _collect_errors(self) -> dict[str, str]:

@@ -36,6 +36,8 @@ class WorkerMetadata:
         limits: The declared limits by key, in the format of `rule_to_json`.
         partitions: The partition layout of each limited job and queue. See
             `Partitions.layouts`.
+        held_runs: The job of each run that stays claimed only because one of its
+            threads has not returned, by run ID.
     """
 
     jobs: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -54,6 +56,7 @@ class WorkerMetadata:
     display_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
     partitions: Mapping[str, str] = field(default_factory=dict[str, str])
+    held_runs: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def has_job(self, job: str) -> bool:
         """Return whether the job is defined, even if it has a startup error."""

@@ -46,6 +46,10 @@ class _Member(RunningAttempt):
         return self.shared is None or self.shared.is_finished
 
     @property
+    def caller(self) -> RunningAttempt:
+        return self.shared or self
+
+    @property
     def coroutine(self) -> Any:
         return self.shared and self.shared.coroutine
 
@@ -93,6 +97,7 @@ class _Call(RunningAttempt):
         """The members that have not been canceled."""
         self._results: list[str | None] = []
         self._definition = definition
+        self.threads.is_exclusive = any(member.threads.is_exclusive for member in members)
         for member in members:
             member.shared = self
 
@@ -121,8 +126,9 @@ class _Call(RunningAttempt):
             await complete_attempts(store, self._definition, list(values), tx, list(values.values()))
 
     def cancel(self, reason: CancelReason) -> None:
-        if self.ctx.cancel_reason is None:
-            super().cancel(reason)
+        is_first = self.ctx.cancel_reason is None
+        super().cancel(reason)
+        if is_first:
             for member in self.members:
                 member.ctx.cancel_reason = self.ctx.cancel_reason
 

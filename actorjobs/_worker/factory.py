@@ -22,6 +22,7 @@ from actorjobs._store.schedules import Declaration
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.version import installed_version
 from actorjobs._worker.chunks import ChunkPerformer
+from actorjobs._worker.deferred import DeferredSettlements
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs._worker.maintenance.poll import Poller
@@ -86,7 +87,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
             errors["heartbeat"] = lease.last_error
         return {**errors, **options.errors()}
 
-    status = WorkerStatus(services.store, lease, pools, metadata=options.metadata, errors=collect_errors)
+    status = WorkerStatus(services.store, lease, pools, executor, metadata=options.metadata, errors=collect_errors)
     poller = Poller(
         services=services,
         lease=lease,
@@ -120,6 +121,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         heartbeat=_build_heartbeat(services, lease, options),
         maintenance=maintenance,
         status=status,
+        deferred=DeferredSettlements(executor, lease, options.open_store),
         record_job=options.record_job,
         owns_process=options.owns_process,
     )

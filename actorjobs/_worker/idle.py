@@ -130,7 +130,10 @@ class IdleCheck:
         return any(not pool.is_idle for pool in self._worker.pools)
 
     def _stall_timeout(self) -> float:
-        running = self._worker.executor.running.values()
+        held = self._worker.executor.held_runs  # Their threads may never return.
+        if held and all(pool.load.claimed.keys() <= held for pool in self._worker.pools):
+            return 0.0
+        running = [attempt for attempt in self._worker.executor.running.values() if not attempt.is_held]
         if any(map(_is_computing, running)):
             return BUSY_SECONDS
         return IO_SECONDS if any(map(self._may_await_io, running)) else STALLED_SECONDS

@@ -163,7 +163,9 @@ class StoredJournal:
         return _Watch(self.call_later(seconds, partial(self._on_expiry, expire)), partial(self._mark_active, -1))
 
     def _on_expiry(self, expire: Callable[[], Expiry]) -> None:
-        if not self._attempt.is_finished and not self.journal.gate.is_interrupted:
+        if self._attempt.ctx.cancel_reason is not None:
+            self.interrupt(CancelReason.TIMEOUT)  # The attempt may be waiting for this step after a lost lease.
+        elif not self._attempt.is_finished and not self.journal.gate.is_interrupted:
             entry, result = expire()
             self._expiring[entry.name] = start_task(self._expire(entry, result))
 

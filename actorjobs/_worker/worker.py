@@ -24,6 +24,7 @@ from actorjobs._model.run import CancelReason
 from actorjobs._support.subprocesses import terminate_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
+from actorjobs._worker.deferred import DeferredSettlements
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.guard import cancel_work
@@ -44,6 +45,7 @@ class Worker:
     heartbeat: Heartbeat | VirtualHeartbeat
     maintenance: Maintenance
     status: WorkerStatus
+    deferred: DeferredSettlements
     record_job: RecordJob
     owns_process: bool
     """Whether the process exists only for this worker, as with `actorjobs worker`."""
@@ -60,7 +62,7 @@ class Worker:
         }
         async with AsyncExitStack() as started:
             await self.heartbeat.start()
-            started.push_async_callback(self.heartbeat.stop)
+            started.push_async_callback(self._end_lease)
             await services.notifier.listen(queues, self.record_job)
             started.push_async_callback(services.notifier.stop_listening)
             await self.status.publish()  # Publish before the first claim, which may move runs to new partitions.
@@ -82,6 +84,8 @@ class Worker:
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
             await self._wait_until_idle(grace, force_stop)
             if any(pool.load.busy for pool in self.pools):  # If no pool is busy, only settlements are pending.
+                if self.owns_process:
+                    self.deferred.collect()
                 logger.info("Canceling %s still in flight", plural(len(self.executor.running), "run"))
                 cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, force_stop)
@@ -94,6 +98,10 @@ class Worker:
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
             finally:
                 await self._started.aclose()
+
+    async def _end_lease(self) -> None:
+        if not self.deferred.pending:  # Otherwise, other workers would rescue the deferred runs.
+            await self.heartbeat.stop()
 
     async def _wait_until_idle(self, seconds: float, force_stop: asyncio.Event) -> None:
         """Wait up to `seconds` until all pools are idle or `force_stop` is set."""

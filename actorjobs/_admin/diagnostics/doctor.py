@@ -13,15 +13,18 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias
 
 from actorjobs._admin.diagnostics.explain import (
+    HELD_BY_THREAD,
     LIMITED,
     STOPPED,
     UNAVAILABLE,
     RunSnapshot,
+    advise_release,
     find_claim_obstacles,
     format_duration,
     get_status,
     list_running,
     load_snapshot,
+    load_workers,
 )
 from actorjobs._brokers.backlog import list_queues
 from actorjobs._brokers.notifier import POLICY_ADVICE, POLICY_COMPONENT, Notifier
@@ -93,6 +96,7 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Find
         "server": _check_server,
         "workers": lambda store: _check_workers(store, startup_errors),
         "lost runs": _check_lost_runs,
+        "threads": _check_threads,
         "queues": _check_queues,
         "dead letters": _check_dead_letters,
         "schedules": _check_schedules,
@@ -252,6 +256,15 @@ async def _check_lost_runs(store: Store) -> list[Finding]:
     count = f"{len(lost)}+ runs" if len(lost) == MAX_RUNS else plural(len(lost), "run")
     message = f"{count} claimed by dead workers (oldest: {lost[0].fence.run_id})"
     return [Finding("lost runs", "error", message, "Start a worker or use --repair.")]
+
+
+async def _check_threads(store: Store) -> list[Finding]:
+    return [
+        Finding("threads", "warning", f"run {run_id} ({job}) on {worker.id} {HELD_BY_THREAD}", advise_release(run_id))
+        for worker in await load_workers(store, await store.now())
+        if worker.metadata is not None and not worker.is_dead
+        for run_id, job in worker.metadata.held_runs.items()
+    ][:MAX_SHOWN]
 
 
 async def _check_queues(store: Store) -> list[Finding]:

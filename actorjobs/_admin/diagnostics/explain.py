@@ -45,6 +45,10 @@ AWAITING_MESSAGE: Final = "awaiting message"
 AWAITING_RUN: Final = "awaiting run"
 SLEEPING: Final = "sleeping"
 CANCELING: Final = "canceling"
+HELD_BY_THREAD: Final = (
+    "has a thread that is still running after a timeout, cancellation, or lost lease, "
+    "and keeps its claim and limit keys until the thread returns"
+)
 _UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 
 
@@ -123,6 +127,10 @@ class RunSnapshot:
     @property
     def active_workers(self) -> list[WorkerInfo]:
         return [worker for worker in self.workers if not worker.is_dead]
+
+    def is_held(self, run_id: str) -> bool:
+        """Return whether an active worker is waiting for a thread of the run to return."""
+        return any(worker.metadata and run_id in worker.metadata.held_runs for worker in self.active_workers)
 
     def exhausted_limits(self, run: Run) -> list[LimitUsage]:
         """Return the run's limits that have no capacity left."""
@@ -348,6 +356,8 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
         return
     status = "running" if run.cancel_requested_at is None else CANCELING
     yield status, f"It has been running{duration}{attempt} on worker {owner.id}."
+    if owner.metadata is not None and run.id in owner.metadata.held_runs:
+        yield status, f"It {HELD_BY_THREAD}. {advise_release(run.id)}"
     yield from _explain_cancellation(run, snapshot)
     if owner.last_heartbeat_at is not None:
         age = snapshot.now - owner.last_heartbeat_at
@@ -355,6 +365,14 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
         if age.total_seconds() > owner.lease:
             lease = f"has not renewed the lease for {format_duration(age)}. If the worker died, the run will be rescued"
         yield status, f"Its worker {lease}."
+
+
+def advise_release(run_id: str) -> str:
+    """Return the advice for a run that is waiting for its thread to return."""
+    return (
+        f"To release the run and its keys while the thread continues, run `actorjobs runs cancel {run_id} --force`. "
+        'Set `isolation="process"` on the job so that its handler can be stopped.'
+    )
 
 
 def _explain_cancellation(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
@@ -525,8 +543,12 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
             ]
             more = f" and {len(holders) - MAX_HOLDERS_SHOWN} more" if len(holders) > MAX_HOLDERS_SHOWN else ""
             yield LIMITED, f"Held by: {', '.join(labels)}{more}."
+    blockers = {holder.id for limit in limits for holder in snapshot.holders.get(limit.key, ())}
+    held = sorted(filter(snapshot.is_held, blockers if head is None else {head.id, *blockers}))
+    for run_id in held[:MAX_HOLDERS_SHOWN]:
+        yield LIMITED, f"Run {run_id} {HELD_BY_THREAD}. {advise_release(run_id)}"
     delays = [delay for limit in limits if (delay := _estimate_delay(snapshot, limit)) is not None]
-    if delays and not paused:
+    if delays and not (paused or held):
         yield LIMITED, f"It should start in about {format_duration(max(delays))}."
 
 

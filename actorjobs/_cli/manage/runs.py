@@ -317,7 +317,9 @@ def cancel(
     children: Annotated[
         bool, typer.Option("--children", help="Also cancel the runs that it has dispatched. Requires a run ID.")
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Stop durable runs without letting them compensate.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Skip compensation, and release keys that running threads hold.")
+    ] = False,
     reason: Reason = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,

@@ -247,6 +247,10 @@ class _WorkerProcess:
                 status = await self._drain()
             if self._options.burst:
                 totals.log()
+            if worker is not None and worker.deferred.pending:
+                stop_subprocesses()
+                await worker.deferred.write()
+                _exit_now(status)
             await _exit_if_stuck(status)
             return status
 

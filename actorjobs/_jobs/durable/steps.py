@@ -13,14 +13,14 @@ from inspect import isawaitable
 from itertools import count
 from typing import Any, TypeVar, cast
 
-import anyio.to_thread
+import anyio
 import orjson
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.context import ContextInternals, checkpoint_codec
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import Expiry
-from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure
+from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure, discard
 from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
@@ -33,6 +33,7 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
 from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
 from actorjobs._support.lifetime import extend_lifetime
+from actorjobs._support.threads import ThreadCall
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -108,6 +109,8 @@ class StepTry:
         self.recorded: Entry | None = None
         """The entry that `record_step_in` wrote, if the step called it."""
         self.watchdog: Timer | None = None
+        self.thread: ThreadCall[BranchOutcome] | None = None
+        """The call of a `def` function from an `async def` handler."""
         self.hidden_fields = frozenset[str]()
         """The secret fields of a result that its type does not declare."""
         self._state: dict[str, Any] | None = None
@@ -399,6 +402,7 @@ async def _start(
 def _finish(current: StepTry) -> None:
     _stop_watchdog(current)
     current.outcome = _NO_OUTCOME  # An error's traceback refers to the try.
+    current.thread = None
     current.journal.gate.step_finished()
 
 
@@ -423,6 +427,10 @@ async def _call(current: StepTry, *, can_cancel: bool) -> Any:
             raise
         current.has_timed_out = True
         backend.replace_actor()
+        if current.journal.ctx.cancel_reason is not None:
+            backend.interrupt(CancelReason.TIMEOUT)  # The attempt may be waiting for this step after a lost lease.
+        elif current.thread is not None and current.thread.threads.is_exclusive:
+            await current.thread.wait()  # If this takes too long, the watchdog ends the attempt.
         raise current.timeout_error() from error.__cause__
     finally:
         timer.cancel()
@@ -448,14 +456,33 @@ async def _invoke(current: StepTry) -> Any:
             value = await test_thread.call_sync(current.call_in_thread)
             error = None
         else:
-            # The queue's concurrency already limits the threads, so do not share a limiter.
-            limiter = anyio.CapacityLimiter(1)
-            value, error, _ = await anyio.to_thread.run_sync(capture, abandon_on_cancel=True, limiter=limiter)
+            value, error, _ = await _run_in_thread(current, capture)
     finally:
         current.journal.threads -= 1
     if error is not None:
         raise error
     return await value if isawaitable(value) else value  # For example, a lambda that calls a coroutine function.
+
+
+async def _run_in_thread(current: StepTry, work: Callable[[], BranchOutcome]) -> BranchOutcome:
+    """Call `work` in a thread. After a lost lease, still wait for its outcome, to record it."""
+    journal = current.journal
+    current.thread = ThreadCall()
+    try:
+        # The queue's concurrency already limits the threads, so do not share a limiter.
+        return await current.thread.run(work, anyio.CapacityLimiter(1), shield=False)
+    except asyncio.CancelledError:
+        is_lost = journal.ctx.cancel_reason is CancelReason.LOST
+        if not is_lost or journal.backend.is_isolated or current.thread.was_skipped:
+            raise
+    if task := asyncio.current_task():
+        task.uncancel()  # The closed gate stops the handler after this step.
+    await current.thread.wait()
+    outcome = current.thread.pop_result()
+    if isawaitable(outcome.value):  # The step's real work has not started.
+        discard(outcome.value)
+        journal.gate.stop()
+    return outcome
 
 
 async def _record(current: StepTry) -> Failure | None:

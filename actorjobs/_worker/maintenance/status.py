@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.recovery.lease import Lease
+
+MAX_HELD_RUNS = 1000
+"""The maximum number of held runs to publish, which bounds the size of the row."""
 
 
 class WorkerStatus:
@@ -19,6 +23,7 @@ class WorkerStatus:
         store: Store,
         lease: Lease,
         pools: Sequence[Pool],
+        executor: Executor,
         *,
         metadata: WorkerMetadata,
         errors: Callable[[], Mapping[str, str]],
@@ -31,6 +36,7 @@ class WorkerStatus:
         self._store = store
         self._lease = lease
         self._pools = pools
+        self._executor = executor
         self._metadata = metadata
         self._errors = errors
         self._published: tuple[str, WorkerMetadata] | None = None
@@ -60,8 +66,14 @@ class WorkerStatus:
     async def publish(self) -> None:
         """Write the status to the worker's row if it has changed."""
         queues = {pool.queue: pool.load.concurrency for pool in self._pools}
+        held = sorted(self._executor.held_runs)[:MAX_HELD_RUNS]
+        held_runs = {run_id: self._executor.running[run_id].claim.job for run_id in held}
         metadata = replace(
-            self._metadata, queues=queues, unavailable_queues=self._unavailable_queues, errors=dict(self._errors())
+            self._metadata,
+            queues=queues,
+            unavailable_queues=self._unavailable_queues,
+            errors=dict(self._errors()),
+            held_runs=held_runs,
         )
         owner = self._lease.owner
         if owner is not None and self._published != (owner, metadata):

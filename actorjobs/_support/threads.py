@@ -1,0 +1,77 @@
+"""Track the calls that an attempt makes in threads, which cancellation cannot stop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
+from typing import Any, Generic, TypeVar
+
+import anyio.to_thread
+
+T = TypeVar("T")
+
+
+class AttemptThreads:
+    """The unfinished thread calls of one attempt."""
+
+    __slots__ = ("calls", "is_exclusive")
+
+    def __init__(self) -> None:
+        self.calls: set[ThreadCall[Any]] = set()
+        self.is_exclusive = False
+        """Whether other work must wait for these calls, even after they have timed out."""
+
+    async def wait(self) -> None:
+        """Wait until every call has returned."""
+        while calls := list(self.calls):
+            await calls[0].wait()
+
+
+current_threads: ContextVar[AttemptThreads | None] = ContextVar("actorjobs_threads", default=None)
+
+
+class ThreadCall(Generic[T]):
+    """A call in a thread, which is tracked until it returns even if its caller is canceled."""
+
+    def __init__(self) -> None:
+        self.threads = current_threads.get() or AttemptThreads()
+        self._state: Future[None] = Future()
+        self._results: list[T] = []
+
+    @property
+    def was_skipped(self) -> bool:
+        """Whether the caller was canceled before the function could start."""
+        return self._state.cancelled()
+
+    async def run(self, work: Callable[[], T], limiter: anyio.CapacityLimiter, *, shield: bool) -> T:
+        """Return the result of `work`, which must not raise. `shield` applies to anyio's scopes."""
+        self.threads.calls.add(self)
+        try:
+            await anyio.to_thread.run_sync(self._execute, work, abandon_on_cancel=not shield, limiter=limiter)
+        finally:
+            if self._state.cancel():
+                self.threads.calls.discard(self)
+        return self.pop_result()
+
+    def _execute(self, work: Callable[[], T]) -> None:
+        if self._state.set_running_or_notify_cancel():
+            try:
+                self._results.append(work())
+            finally:
+                self.threads.calls.discard(self)
+                self._state.set_result(None)
+                del self  # An error's traceback refers to this frame, so break the reference cycle.
+
+    async def wait(self) -> None:
+        """Wait until the function has returned or has been skipped."""
+        finished = asyncio.wrap_future(self._state)
+        try:
+            await asyncio.wait({finished})
+        finally:
+            finished.cancel()  # The event loop may be closed by the time the thread returns.
+
+    def pop_result(self) -> T:
+        """Return the result and drop it, so that an error in it cannot form a reference cycle."""
+        return self._results.pop()

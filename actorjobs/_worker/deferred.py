@@ -1,0 +1,56 @@
+"""Defer the release of runs whose threads stop only when the worker process exits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from actorjobs._engine.executor import Executor
+from actorjobs._model.claims import Settlement
+from actorjobs._model.run import RunState
+from actorjobs._worker.recovery.heartbeat import OpenStore
+from actorjobs._worker.recovery.lease import Lease
+
+logger = logging.getLogger("actorjobs.worker")
+
+WRITE_TIMEOUT = 5.0
+
+
+class DeferredSettlements:
+    """The settlements that a worker process writes as its last action.
+
+    Stopping actors and flushing telemetry can take seconds, during which another worker
+    would otherwise perform a run alongside its abandoned thread.
+    """
+
+    def __init__(self, executor: Executor, lease: Lease, open_store: OpenStore) -> None:
+        self._executor = executor
+        self._lease = lease
+        self._open_store = open_store
+        self.pending: list[Settlement] = []
+
+    def collect(self) -> None:
+        """Start deferring the settlements of the current runs, if their threads are still running."""
+        threads = {run_id: attempt.caller.threads for run_id, attempt in self._executor.running.items()}
+        settle = self._executor.settle
+
+        def settle_or_defer(settlement: Settlement) -> asyncio.Future[RunState | None]:
+            run_id = settlement.claim.run_id
+            if run_id not in threads or not threads[run_id].calls:
+                return settle(settlement)
+            self.pending.append(settlement)
+            deferred = asyncio.Future[RunState | None]()
+            deferred.set_result(None)
+            return deferred
+
+        self._executor.settle = settle_or_defer
+
+    async def write(self) -> None:
+        """Record the settlements and release the lease. The process must exit next."""
+        try:
+            async with asyncio.timeout(WRITE_TIMEOUT):
+                store = await self._open_store()  # The runtime's store is closed by now.
+                await store.attempts.settle(self.pending, skip_locked=True)
+                await self._lease.release(store)
+        except Exception as error:  # No error may keep the process from exiting.
+            logger.warning("Failed to release the remaining runs (%s). They will be rescued.", type(error).__name__)

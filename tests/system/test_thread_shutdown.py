@@ -1,0 +1,63 @@
+"""A worker process releases the run of a stuck thread only when it is about to exit."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+import actorjobs as aj
+
+APP = """
+import contextlib, os, signal, threading
+import actorjobs as aj
+from actorjobs._cli.worker import process
+from actorjobs._worker import deferred
+
+process.FORCE_STOP_TIMEOUT = 100
+deferred.WRITE_TIMEOUT = 100
+runs = []
+
+@aj.job("test:stuck", limits=aj.Concurrency(1) if os.environ["LIMITED"] else ())
+def stuck(ctx: aj.JobContext) -> None:
+    runs.append(ctx.run_id)
+    os.kill(os.getpid(), signal.SIGTERM)
+    while ctx.cancel_reason is None:
+        threading.Event().wait(0.01)
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait()
+
+@contextlib.asynccontextmanager
+async def context():
+    yield
+    async with aj.Runtime().client() as client:
+        print("During cleanup:", (await client.runs.explain(runs[0])).status)
+
+runtime = aj.Runtime(jobs=[stuck], context=context, grace=0)
+"""
+
+
+@aj.job("test:stuck")
+def stuck() -> None:
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limited", ["", "limited"])
+async def test_the_run_stays_claimed_during_cleanup(every_url: str, tmp_path: Path, limited: str) -> None:
+    (tmp_path / "shop.py").write_text(APP, encoding="utf-8")
+    async with aj.Runtime(store=every_url, jobs=[stuck]).client() as runtime:
+        run = await stuck.dispatch()
+        worker = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "actorjobs", "worker", "shop:runtime"),
+            cwd=tmp_path,
+            env={**os.environ, "ACTORJOBS_STORE_URL": every_url, "LIMITED": limited},
+            stdout=asyncio.subprocess.PIPE,
+        )
+        output, _ = await worker.communicate()
+        assert b"During cleanup: running" in output
+        assert [attempt.outcome for attempt in await runtime.runs.attempts(run.id)] == [aj.Outcome.INTERRUPTED]
+        assert (await runtime.runs.explain(run.id)).status == "no worker"
