@@ -13,9 +13,9 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._engine.executor import Executor
 from actorjobs._model.run import CancelReason
-from actorjobs._runtime.runtime import get_session, get_store
-from actorjobs._worker.maintenance.rescue import lost_settlement
+from actorjobs._runtime.runtime import get_session
 from tests.conftest import MakeRuntime
+from tests.support.fleet import Fleet
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 KINDS = ["function", "class", "chunk", "step", "step in def handler"]
@@ -220,19 +220,21 @@ async def test_an_operator_can_find_the_thread_and_release_its_key(
         work.finish.set()
 
 
-async def test_a_rescued_run_does_not_start_beside_its_old_thread(
-    open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work
-) -> None:
+async def test_a_rescued_run_does_not_start_beside_its_old_thread(sqlite_url: str, work: Work) -> None:
     job = declare("function", work)
-    async with open_runtime(job) as runtime:
-        run = await work.start(job)
-        claim = get_executor(runtime).running[run.id].claim
-        await get_store(runtime).attempts.settle([lost_settlement(claim, counts=False)])
-        lose_lease(runtime)
-        await clock.advance(10)
-        await assert_held(runtime, run.id, attempt=2)
+    async with Fleet(sqlite_url, job, unrelated) as fleet:
+        run = await job.dispatch(Item())
+        host = await fleet.start()
+        await until(lambda: work.events)
+        await fleet.start(jobs=[unrelated])  # This worker can rescue the run, but cannot perform it.
+        host.disconnect()
+        await fleet.clock.advance(20)
+        host.reconnect()
+        await fleet.clock.advance(5)
+        assert (await host.runtime.runs.get(run.id)).attempt == 2
+        assert work.events == ["start"]
         work.finish.set()
-        await run.result()
+        await host.runtime.runs.wait(run.id)
     assert work.events == ["start", "end"] * 2
 
 
