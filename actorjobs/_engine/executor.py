@@ -92,11 +92,6 @@ class Executor:
         """The attempts that are running or being settled, by run ID."""
 
     @property
-    def has_running_threads(self) -> bool:
-        """Whether any unsettled attempt is executing in a thread. Thread-safe."""
-        return any(attempt.has_running_threads for attempt in list(self.running.values()))
-
-    @property
     def held_runs(self) -> set[str]:
         """The IDs of the runs that stay claimed only because a thread has not returned."""
         return {run_id for run_id, attempt in self.running.items() if attempt.is_held}

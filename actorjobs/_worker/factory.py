@@ -25,6 +25,7 @@ from actorjobs._worker.chunks import ChunkPerformer
 from actorjobs._worker.deferred import DeferredSettlements
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.limits import LimitAwareStrategy
+from actorjobs._worker.maintenance.lease_guard import cancel_revoked, guard_task
 from actorjobs._worker.maintenance.poll import Poller
 from actorjobs._worker.maintenance.rescue import reconcile_task, rescue_task
 from actorjobs._worker.maintenance.retention import expiry_task, retention_task
@@ -34,7 +35,6 @@ from actorjobs._worker.maintenance.stuck_handlers import StuckHandlerMonitor
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.maintenance.unknown_jobs import UnknownJobs
 from actorjobs._worker.metrics import RuntimeMetrics
-from actorjobs._worker.recovery.guard import cancel_revoked, guard_task
 from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore, VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.loop_monitor import FindBlockingRun, LoopMonitor

@@ -25,9 +25,9 @@ from actorjobs._support.subprocesses import terminate_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs._worker.deferred import DeferredSettlements
+from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.recovery.guard import cancel_work
 from actorjobs._worker.recovery.heartbeat import Heartbeat, VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
 

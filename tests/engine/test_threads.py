@@ -106,7 +106,6 @@ async def assert_held(runtime: aj.Runtime, run_id: str, attempt: int = 1) -> Non
     await (await unrelated.dispatch()).result()
     run = await runtime.runs.get(run_id)
     assert (run.state, run.attempt) == (aj.RunState.RUNNING, attempt)
-    assert get_executor(runtime).has_running_threads
 
 
 @pytest.fixture
@@ -236,6 +235,22 @@ async def test_a_rescued_run_does_not_start_beside_its_old_thread(sqlite_url: st
         work.finish.set()
         await host.runtime.runs.wait(run.id)
     assert work.events == ["start", "end"] * 2
+
+
+@pytest.mark.parametrize(("on_lease_loss", "attempts"), [("cancel", 1), ("continue", 2)])
+async def test_a_disconnected_worker_keeps_a_thread_from_the_workers_on_its_host(
+    sqlite_url: str, work: Work, on_lease_loss: str, attempts: int
+) -> None:
+    job = declare("function", work)
+    async with Fleet(sqlite_url, job, same_host=True, on_lease_loss=on_lease_loss) as fleet:
+        run = await job.dispatch(Item())
+        host = await fleet.start()
+        await until(lambda: work.events)
+        await fleet.start()
+        host.disconnect()
+        await fleet.clock.advance(17)
+        assert (await run.run()).attempt == attempts
+        work.finish.set()
 
 
 async def test_a_held_thread_delays_neither_the_clock_nor_an_embedded_shutdown(

@@ -168,7 +168,9 @@ class Fleet:
         """Start a worker, and let it claim whatever is due."""
         await self.clock.advance(0.001)  # Workers that start at the same time would be ranked by their random IDs.
         host = Host(self)
-        host.runtime = aj.Runtime(**{**self._options, "clock": host.clock, "context": lambda: nullcontext(host), **options})
+        host.runtime = aj.Runtime(
+            **{**self._options, "clock": host.clock, "context": lambda: nullcontext(host), **options}
+        )
         await host.runtime.open()
         self._stack.push_async_callback(host.close)
         database = host.runtime.store._database

@@ -204,5 +204,5 @@ class Reconciler:
         }
         self._orphans = {key: self._orphans.get(key, now) for key in orphaned}
         overdue = [orphaned[key] for key, since in self._orphans.items() if now - since >= ORPHANED_AFTER_SECONDS]
-        if overdue:
+        if overdue and not self._lease.is_draining:  # A draining worker keeps its deferred runs until it exits.
             await self._store.attempts.settle([release_claim(claim) for claim in overdue], skip_locked=True)

@@ -1,1 +1,1 @@
-"""Gather the facts for the rules in `_model.lease` and `_model.poison`, and act on them."""
+"""Hold this worker's lease and observe the others, by the rules in `_model.lease`."""

@@ -112,7 +112,9 @@ async def test_disconnected_worker_stops_its_handler_before_the_takeover(sqlite_
         assert await outcomes(fleet, run_id) == ["lost", "running"]
 
 
-async def test_handler_that_ignores_cancellation_is_abandoned_within_the_lease(fleet: Fleet) -> None:
+async def test_handler_that_ignores_cancellation_is_abandoned_within_the_lease(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
     await fleet.client.dispatch(stubborn.envelope())
     holder = await fleet.start()
     holder.disconnect()
@@ -120,6 +122,7 @@ async def test_handler_that_ignores_cancellation_is_abandoned_within_the_lease(f
     assert holder.runtime.statistics()["default"].busy == 1
     await fleet.clock.advance(0.2)
     assert holder.runtime.statistics()["default"].busy == 0
+    assert caplog.text.count("The lease has not been renewed") == 1
 
 
 async def test_thawed_worker_is_fenced_and_continues_under_a_new_id(fleet: Fleet) -> None:
@@ -141,6 +144,16 @@ async def test_thawed_worker_cancels_the_handlers_of_its_revoked_lease(fleet: Fl
     holder.thaw()
     await fleet.clock.settle()
     assert calls[0].ended_at == fleet.clock.monotonic()
+
+
+async def test_revoked_lease_starts_no_prefetched_run(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._engine.fetcher.INITIAL_AVERAGE_SECONDS", 0.0)
+    await fleet.client.dispatch_many([work.envelope(), work.envelope()])
+    holder = await fleet.start(queues={"default": 1})
+    assert holder.runtime.statistics()["default"].mailbox == 1
+    await fleet.client.store.workers.declare_dead(await fleet.client.store.workers.list())
+    await fleet.clock.settle()
+    assert [call.ended_at for call in calls] == [fleet.clock.monotonic()]
 
 
 async def test_brief_outage_cancels_nothing_and_delays_the_settlement(fleet: Fleet) -> None:
