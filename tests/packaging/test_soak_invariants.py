@@ -7,7 +7,14 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.faults.soak.evidence import Effect, Event, Item
-from benchmarks.faults.soak.invariants import Freeze, History, count_interrupted, find_overlaps, find_violations
+from benchmarks.faults.soak.invariants import (
+    SYNC_KINDS,
+    History,
+    Outage,
+    count_interrupted,
+    find_overlaps,
+    find_violations,
+)
 
 EMPTY = History(events=[], effects=[], states={})
 MEMBERS = [Item("member", key, 1) for key in range(4)]
@@ -15,9 +22,9 @@ CALLBACK = Item("callback", 0, 1)
 
 
 def attempt(item: Item, run: str, start: float, end: float, *, number: int = 1, pid: int = 1) -> History:
-    """Return the history of an attempt that succeeds, with an effect unless it is plain."""
+    """Return the history of an attempt that succeeds, with an effect if its job has one."""
     events = [Event("started", item, run, number, start, pid), Event("ended", item, run, number, end, pid)]
-    effects = [] if item.kind in ("plain", "batch") else [Effect(item, run, number)]
+    effects = [] if item.kind in ("plain", "batch", *SYNC_KINDS) else [Effect(item, run, number)]
     return History(events, effects, {run: "succeeded"})
 
 
@@ -52,13 +59,17 @@ def violated(history: History) -> list[str]:
 PLAIN = Item("plain", 0, 3)
 CHUNKED = Item("chunked", 0, 4)
 UNIQUE = Item("unique", 0, 5)
+SYNC = Item("sync-ordered", 0, 8)
 OVERTAKEN = merge(performed(Item("ordered", 0, 2), 0, 1), performed(Item("ordered", 0, 1), 2, 3))
+REPEATED_SYNC = merge(performed(SYNC, 0, 9), attempt(SYNC, str(SYNC), 4, 6, number=2, pid=2))
 REPEATED_PLAIN = merge(performed(PLAIN, 0, 5), attempt(PLAIN, str(PLAIN), 4, 6, number=2, pid=2))
 
 
 def test_correct_history_has_no_violations() -> None:
     history = merge(
         REPEATED_PLAIN,
+        REPEATED_SYNC,
+        performed(SYNC._replace(number=9), 7, 8),
         performed(CHUNKED, 0, 1),
         batch(*MEMBERS, CALLBACK),
         durable("reserve", "child", "ship"),
@@ -82,13 +93,17 @@ def test_correct_history_has_no_violations() -> None:
         ("lost", batch(*MEMBERS[1:], CALLBACK)),
         ("lost", durable("reserve", "ship")),
         ("stuck", replace(EMPTY, states={"a": "running"})),
-        ("stuck", replace(EMPTY, states={"a": "dead_lettered"})),
+        ("dead-lettered", replace(EMPTY, states={"a": "dead_lettered"})),
         ("repeated", merge(performed(CHUNKED, 0, 1), attempt(CHUNKED, str(CHUNKED), 2, 3, number=2))),
         ("repeated", merge(performed(CHUNKED, 0, 1), attempt(CHUNKED, "second run", 2, 3))),
         ("repeated", merge(performed(PLAIN, 0, 1), attempt(PLAIN, str(PLAIN), 2, 3, pid=2))),
         ("repeated", batch(*MEMBERS, CALLBACK, CALLBACK)),
         ("repeated", durable("reserve", "reserve", "child", "ship")),
         ("out of order", OVERTAKEN),
+        ("out of order", merge(performed(SYNC._replace(number=9), 0, 1), performed(SYNC, 2, 3))),
+        ("lost", replace(acknowledged(SYNC, "a"), states={"a": "succeeded"})),
+        ("over the limit", merge(performed(SYNC, 0, 2), performed(SYNC._replace(number=9), 1, 3))),
+        ("over the limit", merge(*(performed(Item("sync-limited", 0, number), number, 5) for number in range(3)))),
         ("not unique", merge(performed(UNIQUE, 0, 2), acknowledged(UNIQUE, "b", 1), attempt(UNIQUE, "b", 3, 4))),
         ("over the limit", merge(*(performed(Item("limited", 0, number), number, 5) for number in range(3)))),
         ("over the limit", merge(*(performed(Item("ordered", 0, number), number, 5) for number in range(2)))),
@@ -100,12 +115,15 @@ def test_seeded_violation_is_found(invariant: str, history: History) -> None:
     assert violated(history) == [invariant]
 
 
-def test_poisoned_run_gives_up_its_position() -> None:
-    assert violated(replace(OVERTAKEN, poisoned={str(Item("ordered", 0, 1))})) == []
+def test_partition_explains_only_the_overlap_of_a_thread() -> None:
+    partitions = [Outage(1, 1, 4.5)]
+    assert list(find_overlaps(REPEATED_SYNC))
+    assert not list(find_overlaps(replace(REPEATED_SYNC, partitions=partitions)))
+    assert list(find_overlaps(replace(REPEATED_PLAIN, partitions=partitions)))
 
 
-@pytest.mark.parametrize(("freeze", "overlaps"), [(Freeze(1, 1, 4.5), 0), (Freeze(2, 1, 4.5), 1), (Freeze(1, 6, 7), 1)])
-def test_only_a_freeze_of_the_earlier_attempt_explains_an_overlap(freeze: Freeze, overlaps: int) -> None:
+@pytest.mark.parametrize(("freeze", "overlaps"), [(Outage(1, 1, 4.5), 0), (Outage(2, 1, 4.5), 1), (Outage(1, 6, 7), 1)])
+def test_only_a_freeze_of_the_earlier_attempt_explains_an_overlap(freeze: Outage, overlaps: int) -> None:
     assert len(list(find_overlaps(replace(REPEATED_PLAIN, freezes=[freeze])))) == overlaps
 
 

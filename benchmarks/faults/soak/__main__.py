@@ -50,7 +50,7 @@ async def report(session: Session, history: History) -> tuple[bool, bool]:
     runs = {event.run: event.item.kind for event in history.named("acknowledged")}
     outcomes = await session.count_outcomes()
     violations = find_violations(history) | {"worker or client failures": session.errors}
-    findings = {"dead-lettered as poison": sorted(history.poisoned), "overlapping attempts": [*find_overlaps(history)]}
+    findings = {"overlapping attempts": [*find_overlaps(history)]}
     print(f"\nPostgreSQL {session.postgres.version}, RabbitMQ {session.rabbitmq.version}, {len(session.hosts)} workers")
     print(f"Longest drain: {max(session.drain_seconds, default=0):.0f} s")
     print_counts("Faults", {kind: faults[kind] for kind in WEIGHTS} | {"total": faults.total()})
@@ -58,6 +58,8 @@ async def report(session: Session, history: History) -> tuple[bool, bool]:
     print_counts("Attempts that did not succeed", dict(sorted(outcomes.items())))
     evidence = {"transactional effects": len(history.effects), "handlers interrupted": count_interrupted(history)}
     print_counts("Evidence", evidence)
+    delays = {"seen during a drain": len(session.delayed), "rescheduled at the end": len(session.rescheduled)}
+    print_counts("Delayed poison suspects", delays)
     for title, results in (("Violations", violations), ("Other findings", findings)):
         print_counts(title, {name: len(messages) for name, messages in results.items()})
         for name, messages in results.items():

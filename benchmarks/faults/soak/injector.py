@@ -14,7 +14,7 @@ from typing import NamedTuple, TextIO
 
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server
 from benchmarks.faults.soak.hosts import Activity, Host, LossyNetwork
-from benchmarks.faults.soak.invariants import Freeze
+from benchmarks.faults.soak.invariants import Outage
 
 WEIGHTS = {
     "SIGKILL": 22.0,
@@ -63,7 +63,8 @@ class Injector:
         log: TextIO,
     ) -> None:
         self.counts = Counter[str]()
-        self.freezes: list[Freeze] = []
+        self.freezes: list[Outage] = []
+        self.partitions: list[Outage] = []
         self._hosts = hosts
         self._client_network = client_network
         self._postgres = postgres
@@ -106,11 +107,13 @@ class Injector:
         busy = [(host, pid) for host in self._hosts if (pid := host.pid) and self._activity.is_busy(pid)]
         busy = [(host, pid) for host, pid in busy if pid not in self._occupied]
         on_process = {"SIGKILL": self._kill, "SIGTERM, then SIGKILL": self._terminate, "freeze": self._freeze}
-        on_network = {"cut connections": self._cut, "lost responses": self._lose, "partition": self._partition}
+        on_network = {"cut connections": self._cut, "lost responses": self._lose}
         if kind in on_process:
             return [Target(f"{host.name} {pid}", pid, partial(on_process[kind], host, pid)) for host, pid in busy]
         if kind in on_network:
             return [Target(host.name, host.network, partial(on_network[kind], host.network)) for host, _ in busy]
+        if kind == "partition":
+            return [Target(host.name, host.network, partial(self._partition, host, pid)) for host, pid in busy]
         if not busy:
             return []
         if kind == "lost responses to the client":
@@ -150,7 +153,7 @@ class Injector:
         host.send_signal(pid, signal.SIGSTOP)
         await asyncio.sleep(self._choose_outage_seconds())
         host.send_signal(pid, signal.SIGCONT)
-        self.freezes.append(Freeze(pid, start, time.monotonic()))
+        self.freezes.append(Outage(pid, start, time.monotonic()))
 
     async def _cut(self, network: LossyNetwork) -> None:
         network.cut()
@@ -161,10 +164,12 @@ class Injector:
         network.cut()
         network.heal()
 
-    async def _partition(self, network: LossyNetwork) -> None:
-        network.partition()
+    async def _partition(self, host: Host, pid: int) -> None:
+        start = time.monotonic()
+        host.network.partition()
         await asyncio.sleep(self._choose_outage_seconds())
-        network.heal()
+        host.network.heal()
+        self.partitions.append(Outage(pid, start, time.monotonic()))
 
     async def _restart(self, server: Server) -> None:
         await server.restart(downtime_seconds=self._lease * self._random.uniform(0.0, 1.5))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -13,10 +13,12 @@ from benchmarks.faults.soak.evidence import Effect, Event, EventName, Item
 
 BATCH_SIZE = 4
 LIMIT = 2
+SYNC_KINDS = ("sync", "sync-limited", "sync-ordered")
+"""The jobs with `def` handlers, which have no transactional effects."""
 
 
-class Freeze(NamedTuple):
-    """A period during which a worker process was stopped."""
+class Outage(NamedTuple):
+    """A period during which a worker process was frozen or partitioned."""
 
     pid: int
     start: float
@@ -31,15 +33,15 @@ class History:
         events: The events of the client and the handlers.
         effects: The transactional effects, in the order of their insertion.
         states: The final state of every run in the store, by ID.
-        poisoned: The runs that were dead-lettered as poison, and then retried.
         freezes: The periods during which workers were frozen.
+        partitions: The periods during which workers were partitioned.
     """
 
     events: Sequence[Event]
     effects: Sequence[Effect]
     states: Mapping[str, str]
-    poisoned: Set[str] = frozenset()
-    freezes: Sequence[Freeze] = ()
+    freezes: Sequence[Outage] = ()
+    partitions: Sequence[Outage] = ()
 
     def named(self, name: EventName) -> list[Event]:
         return [event for event in self.events if event.name == name]
@@ -53,11 +55,21 @@ class History:
                 attempts[event.run, event.attempt].append(event)
         return dict(attempts)
 
-    def by_key(self, kind: str) -> Iterable[list[Effect]]:
+    @cached_property
+    def sync_successes(self) -> list[Effect]:
+        """The successful attempts of `def` handlers as effects, in chronological order."""
+        last_events = {run: events[-1] for (run, _), events in sorted(self.attempts.items())}
+        return [
+            Effect(event.item, event.run, event.attempt)
+            for event in sorted(last_events.values(), key=lambda event: event.at)
+            if event.item.kind in SYNC_KINDS and self.states.get(event.run) == "succeeded"
+        ]
+
+    def by_key(self, *kinds: str) -> Iterable[list[Effect]]:
         groups = defaultdict(list)
-        for effect in self.effects:
-            if effect.item.kind == kind:
-                groups[effect.item.key].append(effect)
+        for effect in (*self.effects, *self.sync_successes):
+            if effect.item.kind in kinds:
+                groups[effect.item.kind, effect.item.key].append(effect)
         return groups.values()
 
     def span(self, effect: Effect) -> tuple[float, float]:
@@ -69,7 +81,7 @@ class History:
 def expected_effects(item: Item) -> list[Item]:
     """Return the effects of a dispatch. Those of a batch or durable run are in order."""
     match item.kind:
-        case "plain" | "unique":
+        case kind if kind in ("plain", "unique", *SYNC_KINDS):
             return []
         case "batch":
             return [*(Item("member", key, item.number) for key in range(BATCH_SIZE)), Item("callback", 0, item.number)]
@@ -93,8 +105,14 @@ def find_lost(history: History) -> Iterator[str]:
 
 
 def find_stuck(history: History) -> Iterator[str]:
-    """Find runs that did not succeed, including those that the client did not dispatch."""
-    return (f"Run {run} is {state}." for run, state in history.states.items() if state != "succeeded")
+    """Find runs that did not finish, including those that the client did not dispatch."""
+    finished = ("succeeded", "dead_lettered")
+    return (f"Run {run} is {state}." for run, state in history.states.items() if state not in finished)
+
+
+def find_dead_letters(history: History) -> Iterator[str]:
+    """Find dead letters. Every run of the soak test is healthy."""
+    return (f"Run {run} was dead-lettered." for run, state in history.states.items() if state == "dead_lettered")
 
 
 def find_repeated(history: History) -> Iterator[str]:
@@ -111,9 +129,9 @@ def find_repeated(history: History) -> Iterator[str]:
 
 
 def find_reordered(history: History) -> Iterator[str]:
-    """Find ordered effects that were overtaken. A dead letter gives up its position."""
-    for group in history.by_key("ordered"):
-        for earlier, later in pairwise(effect for effect in group if effect.run not in history.poisoned):
+    """Find ordered effects that were overtaken."""
+    for group in history.by_key("ordered", "sync-ordered"):
+        for earlier, later in pairwise(group):
             if earlier.item.number > later.item.number:
                 yield f"{earlier.item} took effect before {later.item}."
 
@@ -122,14 +140,14 @@ def find_duplicates(history: History) -> Iterator[str]:
     """Find unique runs that existed while an earlier run with their key was unfinished."""
     first_seen = {event.run: event.at for event in sorted(history.events, key=lambda event: -event.at)}
     for group in history.by_key("unique"):
-        for earlier, later in pairwise(effect for effect in group if effect.run not in history.poisoned):
+        for earlier, later in pairwise(group):
             if first_seen[later.run] < history.span(earlier)[1]:
                 yield f"The unique runs {earlier.run} and {later.run} were unfinished at the same time."
 
 
 def find_exceeded_limits(history: History) -> Iterator[str]:
     """Find moments at which too many of the attempts that later committed were running."""
-    for kind, limit in (("limited", LIMIT), ("ordered", 1)):
+    for kind, limit in (("limited", LIMIT), ("sync-limited", LIMIT), ("ordered", 1), ("sync-ordered", 1)):
         for group in history.by_key(kind):
             running: list[float] = []
             for (start, end), effect in sorted((history.span(effect), effect) for effect in group):
@@ -152,6 +170,7 @@ def find_premature(history: History) -> Iterator[str]:
 INVARIANTS: dict[str, Callable[[History], Iterator[str]]] = {
     "lost": find_lost,
     "stuck": find_stuck,
+    "dead-lettered": find_dead_letters,
     "repeated": find_repeated,
     "out of order": find_reordered,
     "not unique": find_duplicates,
@@ -168,16 +187,17 @@ def find_violations(history: History) -> dict[str, list[str]]:
 def find_overlaps(history: History) -> Iterator[str]:
     """Find attempts that continued after a later attempt had started.
 
-    A frozen worker cannot cancel its handlers, so attempts that span a freeze are
-    exempt. A worker that is starved of CPU time looks the same, which is why an overlap
-    is reported but is not a violation.
+    A frozen worker cannot cancel its handlers, and a partitioned worker cannot stop its
+    threads, so those attempts are exempt. A worker that is starved of CPU time looks
+    frozen, which is why an overlap is reported but is not a violation.
     """
     for (key, events), (next_key, next_events) in pairwise(sorted(history.attempts.items())):
         first = events[0]
         last = events[-1]
         if key[0] != next_key[0] or last.at <= next_events[0].at:
             continue
-        if not any(pid == last.pid and start < last.at and first.at < end for pid, start, end in history.freezes):
+        outages = [*history.freezes, *(history.partitions if first.item.kind in SYNC_KINDS else ())]
+        if not any(pid == last.pid and start < last.at and first.at < end for pid, start, end in outages):
             yield f"Attempt {key[1]} of run {key[0]} overlapped the next by {last.at - next_events[0].at:.2f} s."
 
 

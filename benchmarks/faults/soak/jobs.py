@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from pydantic import BaseModel
@@ -36,15 +37,21 @@ def log(name: EventName, work: Work, ctx: aj.JobContext) -> None:
     record(name, work.item, ctx.run_id, ctx.attempt)
 
 
-async def simulate(work: Work, ctx: aj.JobContext) -> None:
+def pauses(work: Work, ctx: aj.JobContext) -> Iterator[float]:
+    """Record the work, and yield each time that the handler must sleep."""
     log("started", work, ctx)
     deadline = time.monotonic() + work.seconds
     while (remaining := deadline - time.monotonic()) > 0:
-        await asyncio.sleep(min(TICK_SECONDS, remaining))
+        yield min(TICK_SECONDS, remaining)
         log("working", work, ctx)
     if ctx.failures < work.failures:
         log("ended", work, ctx)
         raise ConnectionError("Injected failure")
+
+
+async def simulate(work: Work, ctx: aj.JobContext) -> None:
+    for seconds in pauses(work, ctx):
+        await asyncio.sleep(seconds)
 
 
 async def write_effect(connection: AsyncConnection, work: Work, ctx: aj.JobContext) -> None:
@@ -61,6 +68,22 @@ async def hold_transaction() -> None:
 async def plain(work: Work, ctx: aj.JobContext) -> None:
     await simulate(work, ctx)
     log("ended", work, ctx)
+
+
+def block(work: Work, ctx: aj.JobContext) -> None:
+    """Work in a thread, without checking for cancellation."""
+    for seconds in pauses(work, ctx):
+        time.sleep(seconds)
+    log("ended", work, ctx)
+
+
+sync = aj.job("soak:sync", retry=RETRY)(block)
+sync_limited = aj.job(
+    "soak:sync-limited", retry=RETRY, queue="keyed", limits=aj.Concurrency(LIMIT, by="key", key="sync-limited")
+)(block)
+sync_ordered = aj.job("soak:sync-ordered", retry=RETRY, queue="keyed", limits=aj.Ordered(by="key", key="sync-ordered"))(
+    block
+)
 
 
 async def apply_once(work: Work, ctx: aj.JobContext) -> None:
@@ -128,6 +151,9 @@ async def durable(work: Work, ctx: aj.DurableContext) -> None:
 
 JOBS: dict[str, Any] = {
     "plain": plain,
+    "sync": sync,
+    "sync-limited": sync_limited,
+    "sync-ordered": sync_ordered,
     "transactional": transactional,
     "unique": unique,
     "limited": limited,

@@ -31,6 +31,9 @@ class Stream(NamedTuple):
 STREAMS = (
     Stream("plain", interval=1.0, seconds=1.0),
     Stream("plain", interval=2.0, seconds=6.0),  # These outlast the shortest lease.
+    Stream("sync", interval=3.0, seconds=8.0),  # These can outlast a database outage.
+    Stream("sync-limited", interval=2.5, seconds=4.0),
+    Stream("sync-ordered", interval=2.0, seconds=1.0, keys=2),
     Stream("transactional", interval=1.0, seconds=2.0),
     Stream("unique", interval=1.0, seconds=2.0, keys=3),
     Stream("unique", interval=1.0, seconds=2.0, keys=3),  # A second stream makes the dispatches race.
