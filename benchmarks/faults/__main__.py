@@ -2,7 +2,8 @@
 
 Starts private servers, and requires root on Debian. Exits with status 1 if a cell could
 not be measured, or if actorjobs loses a job, misses a target, or overlaps two executions
-of a job (except in the freeze scenario, or with on_lease_loss="continue").
+of a job (except in a frozen worker, in a partitioned worker's thread, or with
+on_lease_loss="continue").
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 
 import actorjobs
 from benchmarks.faults.cell import Cell
-from benchmarks.faults.report import PAGE, render, update_page
+from benchmarks.faults.report import PAGE, README, render, update_page, update_readme
 from benchmarks.faults.results import Result, Results, has_failed
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server, ServerError, Valkey
@@ -44,7 +45,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--output", type=command.output_file, metavar="FILE", help="save JSON after each fault")
     parser.add_argument("--base", type=command.existing_file, metavar="FILE", help="keep the other cells of this file")
     parser.add_argument("--render", type=command.existing_file, metavar="FILE", help="print saved results and exit")
-    parser.add_argument("--write", action="store_true", help="update the tables in the documentation")
+    parser.add_argument("--write", action="store_true", help="update the tables in the documentation and the README")
     return parser
 
 
@@ -142,6 +143,7 @@ def _publish(results: Results, *, write: bool) -> None:
     print(render(results))
     if write:
         PAGE.write_text(update_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+        README.write_text(update_readme(README.read_text(encoding="utf-8"), results), encoding="utf-8")
 
 
 def main() -> int:

@@ -44,7 +44,9 @@ class Cell:
         self.outcome: Outcome | None = None
         self.outage_seconds: float | None = None
         self.error: str | None = None
-        self._config = Config(name=f"faults_{os.urandom(4).hex()}", database="", broker="", options=system.options)
+        self._config = Config(
+            name=f"faults_{os.urandom(4).hex()}", database="", broker="", options=system.options, is_sync=system.is_sync
+        )
         self._python = sys.executable if system.environment is None else str(interpreter_path(system.environment))
         self._producer: asyncio.subprocess.Process | None = None
         self._stack = AsyncExitStack()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from benchmarks.faults.analysis import Outcome
 from benchmarks.faults.results import TARGETS, Result, Results
@@ -13,6 +13,7 @@ from benchmarks.reporting.report import table
 from benchmarks.systems import ACTORJOBS
 
 PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
+README = ROOT / "README.md"
 
 _Column = tuple[str, Callable[[Outcome, Result], object]]
 
@@ -62,6 +63,7 @@ _COLUMNS = {
     "broker": _OUTAGE,
     "database": _OUTAGE,
     "database-long": _OUTAGE,
+    "database-outlasted": _OUTAGE,
     "poison": _POISON,
     "wipe": (_ACCEPTED, _LOST, _DUPLICATED),
 }
@@ -90,6 +92,37 @@ def update_page(page: str, results: Results) -> str:
         page,
         flags=re.DOTALL,
     )
+
+
+def update_readme(readme: str, results: Results) -> str:
+    """Replace the measured cells in the actorjobs column of the README's comparison."""
+
+    def span(fault: str, field: str, variant: str = "") -> str:
+        outcomes = [cell.outcome for cell in results.select(fault, ACTORJOBS + variant)]
+        return _format_range([None if outcome is None else getattr(outcome, field) for outcome in outcomes])
+
+    cells = {
+        "Jobs resume after a worker is killed": (
+            f"{span('kill', 'resume_seconds')} s, or {span('kill', 'resume_seconds', '-lease')} s with `lease=3`"
+        ),
+        "Jobs that overlap in a network partition": (
+            f"{span('partition', 'overlapping')} with `async def`, "
+            f"{span('partition', 'overlapping', '-sync')} with `def` in a thread"
+        ),
+        "Jobs lost when the broker is wiped": f"{span('wipe', 'lost')} of {span('wipe', 'accepted')}",
+    }
+    for title, text in cells.items():
+        readme, count = re.subn(rf"(?<=\| {title} \| )[^|]*", f"{text} ", readme)
+        if count != 1:
+            raise ValueError(f"Expected one row {title!r} in the README, got {count}. Update `update_readme`.")
+    return readme
+
+
+def _format_range(values: Sequence[float | None]) -> str:
+    numbers = sorted({round(value) for value in values if value is not None})
+    if not numbers or None in values:
+        return "?"
+    return str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]} to {numbers[-1]}"
 
 
 def _describe_setup(results: Results) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Container
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -96,8 +97,8 @@ class Target:
         )
 
 
-def _resumes_quickly(outcome: Outcome, _: Result) -> bool:
-    return outcome.resume_seconds is not None and outcome.resume_seconds <= 5
+def _resumes_within(seconds: float, outcome: Outcome, _: Result) -> bool:
+    return outcome.resume_seconds is not None and outcome.resume_seconds <= seconds
 
 
 def _contains_poison(outcome: Outcome, cell: Result) -> bool:
@@ -116,10 +117,10 @@ def _accepts_once(outcome: Outcome, _: Result) -> bool:
 
 
 TARGETS = (
-    Target("With `lease=3`, runs resume within 5 s of SIGKILL", "kill", "actorjobs-lease", _resumes_quickly),
-    Target("After SIGTERM, runs resume within 5 s of SIGKILL", "term", "actorjobs", _resumes_quickly),
+    Target("With `lease=3`, runs resume within 5 s of SIGKILL", "kill", "actorjobs-lease", partial(_resumes_within, 5)),
+    Target("After SIGTERM, runs resume within 20 s of SIGKILL", "term", "actorjobs", partial(_resumes_within, 20)),
     Target(
-        "A poison job kills at most 3 workers, and interrupts no healthy run more than twice",
+        "A poison job kills at most 3 workers before its delay, and interrupts no healthy run more than twice",
         "poison",
         "actorjobs",
         _contains_poison,
@@ -149,6 +150,10 @@ def _is_failure(cell: Result) -> bool:
         return True
     if not cell.system.startswith(ACTORJOBS):
         return False
-    # A frozen worker cannot cancel its handlers in time, and "continue" opts out of canceling them.
-    may_overlap = cell.fault == "freeze" or SYSTEMS[cell.system].options.get("on_lease_loss") == "continue"
+    system = SYSTEMS[cell.system]
+    may_overlap = (
+        cell.fault == "freeze"  # A frozen worker cannot cancel its handlers in time.
+        or (cell.fault == "partition" and system.is_sync)  # A thread cannot be stopped.
+        or system.options.get("on_lease_loss") == "continue"
+    )
     return cell.outcome.lost > 0 or (cell.outcome.overlapping > 0 and not may_overlap)

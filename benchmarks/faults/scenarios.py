@@ -23,6 +23,7 @@ GRACE_SECONDS = 10.0
 TAKEOVER_SECONDS = 200.0
 """The longest freeze or partition. It exceeds RabbitMQ's heartbeat timeout."""
 POISON_SECONDS = 180.0
+"""The longest observation of a poison job. actorjobs delays the fourth execution for longer."""
 _STEADY_STATE_SECONDS = 15.0
 _POISON_LOOP_CRASHES = 30
 """More crashes than RabbitMQ's default delivery limit of 20 allows."""
@@ -219,6 +220,7 @@ FAULTS = {
     "broker": Fault(partial(_outage, kinds=_BROKERS, downtime=0, release_after=5), _BROKERS),
     "database": Fault(partial(_outage, kinds=_DATABASE, downtime=1, release_after=15), _DATABASE),
     "database-long": Fault(partial(_outage, kinds=_DATABASE, downtime=35, release_after=25), _DATABASE),
+    "database-outlasted": Fault(partial(_outage, kinds=_DATABASE, downtime=20, release_after=55), _DATABASE),
     "poison": Fault(_poison),
     "wipe": Fault(_wipe, _BROKERS),
 }

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
-from benchmarks.faults.report import PAGE, render_sections, update_page
+from benchmarks.faults.report import PAGE, README, render_sections, update_page, update_readme
 from benchmarks.faults.results import TARGETS, Result, Results, has_failed
 from benchmarks.faults.scenarios import is_applicable
 from benchmarks.harness.plan import ROOT
@@ -153,6 +153,7 @@ PASSING = replace(
         ("kill", {"resume_seconds": 5.1}),
         ("kill", {"overlapping": 1}),
         ("term", {"resume_seconds": None}),
+        ("term", {"resume_seconds": 20.1}),
         ("term", {"lost": 1}),
         ("poison", {"max_interruptions": 3}),
         ("poison", {"is_poison_active": True}),
@@ -186,6 +187,8 @@ def test_poison_target_limits_worker_exits() -> None:
         ("partition", "actorjobs-lease", {"overlapping": 1}, True),
         ("database-long", "actorjobs-wait", {"overlapping": 1}, True),
         ("partition", "actorjobs-continue", {"overlapping": 1}, False),
+        ("partition", "actorjobs-sync", {"overlapping": 1}, False),
+        ("database-outlasted", "actorjobs-sync", {"overlapping": 1}, True),
         ("freeze", "actorjobs", {"overlapping": 1}, False),
         ("freeze", "actorjobs", {"lost": 1}, True),
         ("database-long", "actorjobs-continue", {"latest_start_seconds": None}, True),
@@ -225,3 +228,6 @@ def test_published_tables_match_the_saved_results() -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert all(section in page for section in render_sections(results).values())
     assert update_page(page, results) == page
+    readme = README.read_text(encoding="utf-8")
+    assert update_readme(readme, results) == readme
+    assert "| 5 s, or ? s with `lease=3` |" in update_readme(readme, results_of("kill", "actorjobs", PASSING))

@@ -31,6 +31,7 @@ class Config:
     database: str
     broker: str
     options: dict[str, Any]
+    is_sync: bool
 
     @classmethod
     def current(cls) -> Config:
@@ -52,6 +53,8 @@ class System:
     """The arguments for `python -m`, where `{adapter}` is the adapter module."""
     options: dict[str, Any] = field(default_factory=dict)
     """The settings that differ from the system's defaults."""
+    is_sync: bool = False
+    """Whether to use a `def` handler, if the adapter has both kinds."""
     redelivery_seconds: float
     """The time after a fault within which the system's timers may still repeat a finished job."""
     faults: tuple[str, ...] | None = None
@@ -106,6 +109,13 @@ _FAST_REDELIVERY = {"broker_transport_options": {"visibility_timeout": 30, "unac
 
 _ALL = [
     _ACTORJOBS,
+    replace(
+        _ACTORJOBS,
+        name=f"{ACTORJOBS}-sync",
+        label="actorjobs, `def` handler",
+        is_sync=True,
+        faults=("kill", "term", "freeze", "partition", "database", "database-long", "database-outlasted", "poison"),
+    ),
     _variant("lease", "lease", 3, "kill", "freeze", "partition", "database"),
     _variant("continue", "on_lease_loss", "continue", "partition", "database-long"),
     _variant("wait", "dispatch_timeout", 30, "database", "database-long"),

@@ -15,10 +15,16 @@ config = Config.current()
 
 
 @aj.job("work")
-async def work(job: str, seconds: float) -> None:
+async def work_async(job: str, seconds: float) -> None:
     await evidence.perform(job, seconds)
 
 
+@aj.job("work-sync")
+def work_sync(job: str, seconds: float) -> None:
+    evidence.perform_blocking(job, seconds)
+
+
+work = work_sync if config.is_sync else work_async
 runtime = aj.Runtime(
     store=config.database,
     broker=config.broker,
