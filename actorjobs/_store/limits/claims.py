@@ -102,7 +102,7 @@ class PartitionClaimer:
     def __init__(self, context: StoreContext, locks: KeyLocks) -> None:
         self._context = context
         self._locks = locks
-        self._sql = PartitionSql(context.dialect.syntax, context.clock)
+        self._sql = PartitionSql(context.dialect, context.clock)
         self._versions = LimitVersions(context)
         self.ordering = Ordering(context, self._sql)
         self._serial = asyncio.Lock()

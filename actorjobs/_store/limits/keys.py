@@ -50,7 +50,7 @@ class KeyLocks:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._sql = PartitionSql(context.dialect.syntax, context.clock)
+        self._sql = PartitionSql(context.dialect, context.clock)
         self._contended: set[str] = set()
         """Keys whose lock timed out, and that this process has not locked since."""
 

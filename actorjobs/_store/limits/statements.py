@@ -19,8 +19,9 @@ from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import EPOCH, read_id
 from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL, OrderRank
+from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
-from actorjobs._store.sql.syntax import SqlSyntax, statement
+from actorjobs._store.sql.syntax import statement
 from actorjobs._support.clock import Clock
 
 SCAN_BATCH_SIZE: Final = 500
@@ -96,12 +97,12 @@ class PartitionSql:
     The statements use the database's time unless the clock is virtual.
     """
 
-    def __init__(self, syntax: SqlSyntax, clock: Clock) -> None:
-        self._syntax = syntax
+    def __init__(self, dialect: Dialect, clock: Clock) -> None:
+        syntax = self._syntax = dialect.syntax
         self._clock = clock
         self.by_id = ClaimById(syntax)
-        now = ":now" if clock.is_virtual else syntax.now
-        self._binds_time = now == ":now"
+        now = ":now" if dialect.binds_time else syntax.now
+        self._binds_time = dialect.binds_time
         due = f"actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')}"
         skipping = syntax.skip_locked
         # Sort by an expression, or PostgreSQL would read all keys to get them in index order.

@@ -53,6 +53,11 @@ class Dialect(ABC):
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.binds_time = clock.is_virtual or self.syntax.now == ":now"
+        """Whether statements receive the current time as a parameter.
+
+        This is the case if the database has no clock or the clock is virtual.
+        """
         self._cursors = scan_cursors(clock)
 
     @abstractmethod
@@ -151,14 +156,6 @@ class Dialect(ABC):
     def now(self, connection: Connection) -> datetime:
         """Return the store's current time, from the database's clock if it has one."""
         return self._clock.now()
-
-    @property
-    def binds_time(self) -> bool:
-        """Whether statements receive the current time as a parameter.
-
-        This is the case if the database has no clock or the clock is virtual.
-        """
-        return self._clock.is_virtual or self.syntax.now == ":now"
 
     def now_in_sql(self) -> ColumnElement[Any]:
         """Return the store's current time as a SQL expression."""

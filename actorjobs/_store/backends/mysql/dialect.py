@@ -138,7 +138,7 @@ class MysqlDialect(Dialect):
         self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
     ) -> bool:
         values = present_values(namespace, new)
-        if self._clock.is_virtual:
+        if self.binds_time:
             values["now"] = self._clock.now()
         if schema is not None:
             values["database"] = schema
@@ -154,7 +154,7 @@ class MysqlDialect(Dialect):
         levels = [_sanitize_level(level) for level in connection.exec_driver_sql(sql.EARLIEST, where * 4)]
         if not levels or not request.jobs:
             return ClaimResult(claims=())
-        now = to_naive(self._clock.now()) if self._clock.is_virtual else levels[0][0]
+        now = to_naive(self._clock.now()) if self.binds_time else levels[0][0]
         if request.poison_candidates:
             query = sql.DUE_POISON_CANDIDATES.format(jobs=_placeholders(request.jobs))
             versions = orjson.dumps(dict(request.jobs)).decode()
@@ -181,7 +181,7 @@ class MysqlDialect(Dialect):
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
-        now = to_naive(self._clock.now()) if self._clock.is_virtual else None
+        now = to_naive(self._clock.now()) if self.binds_time else None
         rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         ordered = sorted(rows, key=lambda row: row["run_id"])
         for chunk in split_by_size(ordered, lambda row: max_bytes(_get_settled_texts(row)), MAX_STATEMENT_SIZE):
@@ -209,7 +209,7 @@ class MysqlDialect(Dialect):
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[Row]) -> set[tuple[str, str]]:
-        now = to_naive(self._clock.now()) if self._clock.is_virtual else None
+        now = to_naive(self._clock.now()) if self.binds_time else None
         for chunk in split_by_size(rows, lambda row: max_bytes(row.values()), MAX_STATEMENT_SIZE):
             encoded: list[dict[str, Any]] = [
                 {**row, **{name: row[name] and to_naive(row[name]) for name in ("due_at", "started_at")}}
@@ -234,7 +234,7 @@ class MysqlDialect(Dialect):
         `NOW` and `SYSDATE` are unsuitable, because they depend on the session's time
         zone and the server's startup options.
         """
-        if self._clock.is_virtual:
+        if self.binds_time:
             return self._clock.now()
         return from_naive(connection.exec_driver_sql("SELECT UTC_TIMESTAMP(6)").scalar_one())
 

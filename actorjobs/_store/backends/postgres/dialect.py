@@ -457,7 +457,7 @@ class PostgresDialect(Dialect):
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)
         self._time_parameters: Callable[[], dict[str, Any]] = (
-            (lambda: {"now": clock.now()}) if clock.is_virtual else dict
+            (lambda: {"now": clock.now()}) if self.binds_time else dict
         )
         self._add_each = self._prepare(_ADD_EACH)
         self._add_uniform = self._prepare(_ADD_UNIFORM)
@@ -472,7 +472,7 @@ class PostgresDialect(Dialect):
         """The next backoff of each queue whose last claim hit the concurrency limit."""
 
     def _prepare(self, sql: str) -> TextClause:
-        if not self._clock.is_virtual:
+        if not self.binds_time:
             return text(sql.format(now=REAL_NOW))
         return text(sql.format(now=BOUND_NOW)).bindparams(bindparam("now", type_=UtcDateTime))
 
@@ -592,7 +592,7 @@ class PostgresDialect(Dialect):
             yield from connection.execute(statement, {"rows": orjson.dumps(chunk).decode()} | self._time_parameters())
 
     def now(self, connection: Connection) -> datetime:
-        if self._clock.is_virtual:
+        if self.binds_time:
             return self._clock.now()
         [(now,)] = connection.execute(_NOW)
         return now
