@@ -55,6 +55,7 @@ from actorjobs._store.sql.rows import (
 )
 from actorjobs._store.sql.scripts import ScriptResolver
 from actorjobs._support.clock import Clock
+from actorjobs._support.pacing import get_pacing
 from actorjobs.errors import RunNotFound
 
 D = TypeVar("D", bound="Repository")
@@ -91,6 +92,7 @@ class StoreContext:
         """
         self.namespace = namespace
         self.clock = clock
+        self.pacing = get_pacing(clock)
         self.dialect = backend.create_dialect(clock)
         self.cipher = cipher
         self.dialect.cipher = cipher

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,17 +12,13 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Observation, RunState, parse_batch_id
 from actorjobs._store.records import UnblockResult
+from actorjobs._support.pacing import get_pacing
 from actorjobs._tasks import Background
 from actorjobs._worker.maintenance.task import MaintenanceTask, throttle
 from actorjobs.errors import StoreUnavailable
 
 SWEEP_INTERVAL = 1.0
 
-MIN_IDLE_DELAY = 0.05
-"""The minimum delay after a query that unblocked nothing, in seconds.
-
-It keeps a busy worker from querying after every commit.
-"""
 IDLE_DELAY_FACTOR = 10
 MAX_IDLE_DELAY = 0.25
 
@@ -38,6 +33,7 @@ class DependencyResolver(Subscriber):
     def __init__(self, services: Services) -> None:
         self._store = services.store
         self._clock = services.clock
+        self._pacing = get_pacing(services.clock)
         self._events = services.events
         self._run_ids: list[str] = []
         self._batch_ids: set[str] = set()
@@ -91,13 +87,12 @@ class DependencyResolver(Subscriber):
         while True:
             await self._background.idle(self._has_pending.wait)
             self._has_pending.clear()
-            started_at = time.monotonic()
+            started_at = self._pacing.stopwatch()
             has_unblocked = await self._check()
-            elapsed = time.monotonic() - started_at
-            if not self._clock.is_virtual:
-                delay = (
-                    elapsed if has_unblocked else max(MIN_IDLE_DELAY, min(IDLE_DELAY_FACTOR * elapsed, MAX_IDLE_DELAY))
-                )
+            elapsed = self._pacing.stopwatch() - started_at
+            idle_delay = max(self._pacing.unblock_delay_seconds, min(IDLE_DELAY_FACTOR * elapsed, MAX_IDLE_DELAY))
+            delay = elapsed if has_unblocked else idle_delay
+            if delay > 0:
                 await self._background.idle(partial(asyncio.sleep, delay))
 
     async def _check(self) -> bool:

@@ -31,24 +31,13 @@ from actorjobs._store.schema.columns import to_micros
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 ASSIGN_BATCH_SIZE = 2000
-ASSIGN_INTERVAL = 0.1
-"""The minimum interval between partition assignments while there are runs to claim.
-
-The interval grows so that assignment takes at most a tenth of the time. This matters
-when a queue gets its first limit and all its runs must be assigned.
-"""
 READ_AHEAD_PARTITIONS = 4
 """The number of partitions from which a claim may take several runs.
 
 Every other partition contributes at most one run.
 """
 WARM_UP_SECONDS = 0.5
-COLD_START_DELAY = 100_000
-"""The delay between a claim and its handler's start in a newly started process.
-
-The value is in microseconds. Rate limits allow for this delay during the
-`WARM_UP_SECONDS` that follow the first claim.
-"""
+"""The time after the first claim during which rate limits allow for a cold start."""
 
 
 class KeysMissing(Exception):
@@ -105,7 +94,10 @@ class PartitionClaimer:
         self._sql = PartitionSql(context.dialect, context.clock)
         self._versions = LimitVersions(context)
         self.ordering = Ordering(context, self._sql)
-        self._serial = asyncio.Lock()
+        self._pacing = context.pacing
+        # An ordered claim may lock runs of other queues. A concurrent claim skips those
+        # runs, and only a later poll finds them.
+        self._ordered_claim_lock = nullcontext() if self._pacing.defers_ordered_runs else asyncio.Lock()
         self._warm_at = math.inf
         self._queues: dict[str, _QueueState] = {}
 
@@ -115,9 +107,7 @@ class PartitionClaimer:
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
         if not self._context.partitions.has_order:
             return await self._claim_due(request, owner)
-        # An ordered claim may lock runs of other queues. A concurrent claim would skip
-        # those runs, and on a virtual clock no later poll would find them.
-        async with self._serial if self._context.clock.is_virtual else nullcontext():
+        async with self._ordered_claim_lock:
             if self.ordering.keys.needs_backfill:
                 await self.ordering.keys.backfill()
             return await self._claim_due(request, owner)
@@ -169,13 +159,13 @@ class PartitionClaimer:
             connection, request, owner, self._sql.common_parameters(self._context.namespace, request), queue, candidates
         )
         scan.candidates = candidates or self._find(scan)
-        started = time.monotonic()
-        if scan.candidates and started < queue.assign_at and not self._context.clock.is_virtual:
+        started = self._pacing.stopwatch()
+        if scan.candidates and started < queue.assign_at:
             scan.assign_in = queue.assign_at - started
             return scan
         scan.has_assigned = self._assign_partitions(scan)
-        elapsed = time.monotonic() - started
-        queue.assign_at = started + elapsed + max(ASSIGN_INTERVAL, 9 * elapsed)
+        elapsed = self._pacing.stopwatch() - started
+        queue.assign_at = started + elapsed + max(self._pacing.assign_interval_seconds, 9 * elapsed)
         if scan.has_assigned:
             scan.candidates = self._find(scan)
         return scan
@@ -395,7 +385,7 @@ class PartitionClaimer:
     def _count_starts(self, claims: Sequence[Claim], locked: LockedKeys) -> None:
         if claims and self._warm_at == math.inf:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
-        delay = COLD_START_DELAY if time.monotonic() < self._warm_at and not self._context.clock.is_virtual else 0
+        delay = self._pacing.cold_start_microseconds if time.monotonic() < self._warm_at else 0
         for partition_key, count in Counter(claim.partition_key for claim in claims).items():
             for key in parse_limit_keys(partition_key):
                 if key in locked.limiters:

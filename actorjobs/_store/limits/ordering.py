@@ -185,9 +185,10 @@ class Ordering:
         context = self._context
         state = self._sweeps.setdefault(where["queue"], _Sweep())
         started = time.monotonic()
+        is_periodic = context.pacing.defers_ordered_runs
         # Neither a burst worker nor the test harness may become idle before a round is complete.
-        is_urgent = idle and (state.is_first_round or context.clock.is_virtual)
-        if not is_urgent and (started < state.due_at or context.clock.is_virtual):
+        is_urgent = idle and (state.is_first_round or not is_periodic)
+        if not is_urgent and (started < state.due_at or not is_periodic):
             return state.due_at - started if context.partitions.has_order else None
         parked = self._sql.parked(connection, where, state.position, SWEEP_BATCH_SIZE)
         heads = find_heads(self._syntax, connection, [run_id for run_id, _ in parked.values()], where)

@@ -47,7 +47,7 @@ class QueueStore(Repository):
 
     def __init__(self, context: StoreContext) -> None:
         super().__init__(context)
-        self._cursor = scan_cursor(context.clock, full_scan_share=FULL_SCAN_SHARE)
+        self._cursor = scan_cursor(context.pacing, full_scan_share=FULL_SCAN_SHARE)
         self._snapshot = PartitionSnapshot()
         """The last poll's snapshot. The next poll tracks its queues and keys."""
 

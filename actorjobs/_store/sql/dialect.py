@@ -32,6 +32,7 @@ from actorjobs._store.sql.rows import ProgressRow, Row
 from actorjobs._store.sql.scan_cursor import scan_cursors
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
+from actorjobs._support.pacing import get_pacing
 
 
 class Dialect(ABC):
@@ -58,7 +59,7 @@ class Dialect(ABC):
 
         This is the case if the database has no clock or the clock is virtual.
         """
-        self._cursors = scan_cursors(clock)
+        self._cursors = scan_cursors(get_pacing(clock))
 
     @abstractmethod
     def add_runs(

@@ -10,7 +10,6 @@ was slow to commit, or runs of jobs that the worker has since registered.
 
 from __future__ import annotations
 
-import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -18,7 +17,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._support.clock import Clock
+from actorjobs._support.pacing import Pacing
 
 PRIORITIES = 10
 SLOW_SECONDS = 0.02
@@ -94,12 +93,16 @@ class ScanCursor:
         return elapsed > self._slow_seconds
 
 
-def scan_cursor(clock: Clock, *, priority_levels: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
-    """Create a cursor, which ignores scan durations if the clock is virtual."""
-    slow_seconds = math.inf if clock.is_virtual else SLOW_SECONDS
-    return ScanCursor(priority_levels=priority_levels, slow_seconds=slow_seconds, full_scan_share=full_scan_share)
+def scan_cursor(pacing: Pacing, *, priority_levels: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
+    """Create a cursor that times its scans with the stopwatch of `pacing`."""
+    return ScanCursor(
+        priority_levels=priority_levels,
+        slow_seconds=SLOW_SECONDS,
+        full_scan_share=full_scan_share,
+        monotonic=pacing.stopwatch,
+    )
 
 
-def scan_cursors(clock: Clock) -> defaultdict[tuple[str, str, bool], ScanCursor]:
+def scan_cursors(pacing: Pacing) -> defaultdict[tuple[str, str, bool], ScanCursor]:
     """Create cursors on demand, keyed by namespace, queue, and `poison_candidates`."""
-    return defaultdict(lambda: scan_cursor(clock, priority_levels=PRIORITIES))
+    return defaultdict(lambda: scan_cursor(pacing, priority_levels=PRIORITIES))

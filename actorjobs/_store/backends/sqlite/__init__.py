@@ -16,12 +16,13 @@ from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
+from actorjobs._support.pacing import get_pacing
 
 
 def _open_database(url: URL, clock: Clock, *, inline: bool, credentials: CredentialSource | None) -> Database:
     from actorjobs._store.backends.sqlite.database import SqliteDatabase
 
-    return SqliteDatabase(url, inline=inline, durable=not clock.is_virtual)
+    return SqliteDatabase(url, inline=inline, durable=get_pacing(clock).waits_for_fsync)
 
 
 def _create_dialect(clock: Clock) -> Dialect:
