@@ -186,9 +186,8 @@ class Notifier:
         """The wake-up event of each queue that this process consumes."""
         self._listening = AsyncExitStack()
         self._is_listening = False
-        # A virtual clock implies a single process, so polling is unnecessary.
-        self._poll_seconds = math.inf if clock.is_virtual else POLL_SECONDS
-        self._notify_via_store = not clock.is_virtual
+        self._poll_seconds = POLL_SECONDS
+        self._notify_via_store = True
         """Whether to notify other processes through the store."""
         self._listener_error: OnError = lambda: None
         self.listener = Listener()
@@ -260,9 +259,11 @@ class Notifier:
         """
         for queue in queues:
             self._woken[queue].clear()  # Create the event now, so a notification during the first claim is kept.
-        if not self._clock.is_virtual:
-            self._listener_error = await self._listening.enter_async_context(self._store.listen(self._on_notification))
+        await self._listen_to_store()
         self._is_listening = True
+
+    async def _listen_to_store(self) -> None:
+        self._listener_error = await self._listening.enter_async_context(self._store.listen(self._on_notification))
 
     async def stop_listening(self) -> None:
         """Stop listening for notifications."""
@@ -343,8 +344,6 @@ class Notifier:
         previous = self._last_poll
         now = self._clock.monotonic()
         self._last_poll = result
-        if self._clock.is_virtual:
-            return
         self._polled_at = now
         if for_all and previous is not None and (previous.queues, previous.limits) != (result.queues, result.limits):
             self._store.notify("")
@@ -426,8 +425,6 @@ class Notifier:
             timeout: The maximum wait in seconds, or `None` to wait until the next poll.
             is_drained: Whether the pool's last claim left no run that can start.
         """
-        if timeout == 0 and self._clock.is_virtual:
-            return  # Waiting would require the virtual clock to advance again.
         interval = IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds
         poll = interval * self._random.uniform(0.8, 1.2)
         woken = self._woken[queue]

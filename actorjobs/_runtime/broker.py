@@ -7,6 +7,7 @@ from random import Random
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from actorjobs._brokers.in_process import InProcessNotifier
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._jobs import check_queue_name
 from actorjobs._store import Store
@@ -117,7 +118,8 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         InvalidOption: The broker URL is invalid, or the driver is not installed.
     """
     if settings.broker_url == EMBEDDED:
-        return Notifier(store=store, clock=clock, random=random)
+        notifier_type = InProcessNotifier if clock.is_virtual else Notifier
+        return notifier_type(store=store, clock=clock, random=random)
     rabbitmq = _import_rabbitmq(settings)
     notifier: Notifier = rabbitmq.RabbitNotifier(
         url=rabbitmq.parse_broker_url(settings.broker_url),

@@ -20,7 +20,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.in_process import InProcessNotifier
 from actorjobs._engine.fetcher import Fetcher, Load
 from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttempt, Settlement
@@ -77,7 +77,7 @@ class Process:
         self._restart()
 
     def _restart(self) -> None:
-        self.notifier = Notifier(store=self.store, clock=self._clock, random=Random(0))
+        self.notifier = InProcessNotifier(store=self.store, clock=self._clock, random=Random(0))
         self._candidates = PoisonCandidates(
             clock=self._clock, claim_due=self._claim_due, wake=self.notifier.wake, durations=list
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from actorjobs._brokers.in_process import InProcessNotifier
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
 from actorjobs._engine.services import Services
@@ -20,7 +21,8 @@ def core_on(store: Store, clock: Clock | None = None) -> Services:
     """Build services with no jobs, hooks, policy or spans, and a recording dispatcher."""
     clock = clock or SystemClock()
     random = Random(0)
-    notifier = Notifier(store=store, clock=clock, random=random)
+    notifier_type = InProcessNotifier if clock.is_virtual else Notifier
+    notifier = notifier_type(store=store, clock=clock, random=random)
     return Services(
         registry=Registry({}),
         hooks=Hooks(),
