@@ -177,6 +177,18 @@ def create_services(
     )
 
 
+def _check_clock(settings: Settings, clock: Clock) -> None:
+    """Raise `InvalidOption` unless the store and the broker can be used with the clock."""
+    if clock.is_virtual:
+        if settings.broker_url != EMBEDDED:
+            raise InvalidOption("RabbitMQ cannot be used with a virtual clock. Omit broker= or set it to 'embedded'.")
+    elif is_in_memory(settings.store_url):
+        raise InvalidOption(
+            "An in-memory SQLite database cannot persist runs. Use a file, such as sqlite:///actorjobs.db. "
+            "In tests, use RecordingDispatcher or InlineDispatcher from actorjobs.testing, which need no database."
+        )
+
+
 class Client:
     """The components that dispatch and manage runs."""
 
@@ -225,8 +237,7 @@ class RuntimeSession(Client):
     """The store, notifier, and writers of an open runtime, and optionally its worker."""
 
     def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
-        if settings.broker_url != EMBEDDED and options.clock.is_virtual:
-            raise InvalidOption("RabbitMQ cannot be used with a virtual clock. Omit broker= or set it to 'embedded'.")
+        _check_clock(settings, options.clock)
         self.settings = settings
         self.loop = portal_loop()
         self._options = options
@@ -314,11 +325,6 @@ class RuntimeSession(Client):
     async def _new_store(self, *, inline: bool = False) -> Store:
         clock = self._options.clock
         settings = self.settings
-        if not clock.is_virtual and is_in_memory(settings.store_url):
-            raise InvalidOption(
-                "An in-memory SQLite database cannot persist runs. Use a file, such as sqlite:///actorjobs.db. "
-                "In tests, use RecordingDispatcher or InlineDispatcher from actorjobs.testing, which need no database."
-            )
         cipher = new_cipher(settings, self._options)
         return await open_store(
             settings.store_url, namespace=settings.namespace, clock=clock, inline=inline, cipher=cipher

@@ -63,9 +63,10 @@ class Results(Subscriber):
         waiting = self._waiting.setdefault(run_id, set())
         waiting.add(future)
         self._has_waiters.set()
-        timers = [] if timeout is None else [self._clock.call_later(timeout, future.cancel)]
-        if timeout is not None and self._clock.is_virtual:  # A virtual clock may never advance.
-            timers.append(loop.call_later(timeout, future.cancel))
+        # The loop's timer covers a virtual clock that never advances.
+        timers = (
+            [] if timeout is None else [source.call_later(timeout, future.cancel) for source in (self._clock, loop)]
+        )
         try:
             await asyncio.wait({future})
             if not future.cancelled():
