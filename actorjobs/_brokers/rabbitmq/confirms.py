@@ -50,6 +50,30 @@ class PublishNacked(BrokerUnavailable):
     """The queue is full or has no leader, either of which may be brief."""
 
 
+async def publish_to_queue(
+    channel: AbstractChannel, queue: str, body: bytes, properties: Basic.Properties, *, mandatory: bool
+) -> None:
+    """Publish a message on a channel in confirm mode, and wait for the confirm.
+
+    Raises:
+        QueueNotDeclared: The queue does not exist, and `mandatory` is set.
+        PublishNacked: The queue is full or has no leader.
+        ChannelRejected: The broker rejected the request.
+        BrokerUnavailable: The message was not confirmed, but may have been stored.
+    """
+    try:
+        await call_driver(channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=mandatory))
+    except BrokerUnavailable as error:
+        if isinstance(error.__cause__, PublishError):
+            raise QueueNotDeclared(
+                f"Queue {queue} does not exist in RabbitMQ. Check the queue name and the namespace, then "
+                "start a worker for the queue or run `actorjobs topology apply`."
+            ) from None
+        if isinstance(error.__cause__, DeliveryError):
+            raise PublishNacked(f"Queue {queue} is full or has lost its quorum.") from None
+        raise
+
+
 class ConfirmedPublisher:
     """A publisher that returns only after a queue has stored the message."""
 
@@ -72,20 +96,9 @@ class ConfirmedPublisher:
         async with self._message_locks.setdefault(properties.message_id, asyncio.Lock()):
             try:
                 async with self._use_channel(connection) as channel:
-                    await call_driver(
-                        channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
-                    )
+                    await publish_to_queue(channel, queue, body, properties, mandatory=True)
             except ChannelRejected as error:
                 raise PublishRejected(f"RabbitMQ rejected a message for {queue}: {one_line(str(error))}") from None
-            except BrokerUnavailable as error:
-                if isinstance(error.__cause__, PublishError):
-                    raise QueueNotDeclared(
-                        f"Queue {queue} does not exist in RabbitMQ. Check the queue name and the namespace, then "
-                        "start a worker for the queue or run `actorjobs topology apply`."
-                    ) from None
-                if isinstance(error.__cause__, DeliveryError):
-                    raise PublishNacked(f"Queue {queue} is full or has lost its quorum.") from None
-                raise
 
     @asynccontextmanager
     async def _use_channel(self, connection: Connection) -> AsyncGenerator[AbstractChannel]:
@@ -102,9 +115,8 @@ class ConfirmedPublisher:
         self._in_flight[channel] += 1
         try:
             yield channel
-        except BrokerUnavailable as error:
-            is_nack = isinstance(error.__cause__, DeliveryError) and not isinstance(error.__cause__, PublishError)
-            if is_nack and self._opened is opened:
+        except PublishNacked:
+            if self._opened is opened:
                 self._opened = None
             raise
         finally:

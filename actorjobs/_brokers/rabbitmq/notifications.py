@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from aiormq import Channel
 from aiormq.abc import AbstractChannel, DeliveredMessage
-from aiormq.exceptions import DeliveryError
 from pamqp.commands import Basic
 
+from actorjobs._brokers.rabbitmq.confirms import PublishNacked, publish_to_queue
 from actorjobs._brokers.rabbitmq.connection import (
     BLOCKED_MESSAGE,
     BrokerLimitReached,
@@ -243,11 +243,9 @@ async def publish_confirmed(connection: Connection, topology: Topology, notifica
     properties = _build_properties(notification.attempt)
     channel = await connection.channel(confirms=True)
     try:
-        await call_driver(channel.basic_publish(b"%d" % notification.runs, routing_key=name, properties=properties))
-    except BrokerUnavailable as error:
-        if isinstance(error.__cause__, DeliveryError):
-            return False
-        raise
+        await publish_to_queue(channel, name, b"%d" % notification.runs, properties, mandatory=False)
+    except PublishNacked:
+        return False
     finally:
         await close_channel(channel)
     return True
