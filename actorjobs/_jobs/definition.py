@@ -33,8 +33,17 @@ from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
 DEFAULT_RETRY: Final = Retry()
 
-_NO_ARGUMENTS = ("[]", "null")
-"""The payloads that some publishers send instead of `{}`."""
+
+def normalize_empty_payload(definition: Definition, json_text: str, *, is_raw: bool) -> str:
+    """Return `{}` in place of `[]` or `null`, which PHP and Go send for an empty map.
+
+    This applies to a raw payload whose type has named fields. Any other payload is
+    replaced only if the job has no parameters, so that defaults cannot hide lost data.
+    """
+    if json_text not in ("[]", "null"):
+        return json_text
+    fields = definition.payload.fields
+    return "{}" if fields is not None and (is_raw or not fields) else json_text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -128,14 +137,12 @@ class Definition(JobSignature):
         """
         if constructor_args_json is not None:
             self.constructor_args(constructor_args_json)
-        if version == RAW_VERSION:
-            if json_text in _NO_ARGUMENTS and self.payload.fields is not None:
-                json_text = "{}"
-            return self.payload.codec.decode(json_text, by_alias=None, by_name=None)
-        if version is not None and version != self.version:
+        is_raw = version == RAW_VERSION
+        if not is_raw and version is not None and version != self.version:
             json_text = self._upcast(json_text, version)
-        if json_text in _NO_ARGUMENTS and self.payload.fields == ():
-            json_text = "{}"
+        json_text = normalize_empty_payload(self, json_text, is_raw=is_raw)
+        if is_raw:
+            return self.payload.codec.decode(json_text, by_alias=None, by_name=None)
         return self.payload.codec.decode(json_text)
 
     def _upcast(self, json_text: str, version: int) -> str:

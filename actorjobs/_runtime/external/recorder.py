@@ -17,6 +17,7 @@ from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition, Queue
+from actorjobs._jobs.definition import normalize_empty_payload
 from actorjobs._jobs.dispatch.routing import (
     ExternalPublisher,
     dispatching_in,
@@ -250,16 +251,15 @@ def _read_payload(definition: Definition | None, payload: Any, version: int, *, 
     """
     if definition is None or version > definition.version:
         return payload, True
-    if is_raw and payload in ([], None) and definition.payload.fields is not None:
-        payload = {}  # PHP encodes an empty map as [], and Go as null.
+    if not is_raw:
+        return payload, _is_valid(definition, payload, version)
+    payload = payload or codec.decode(normalize_empty_payload(definition, codec.encode(payload), is_raw=True))
     try:
-        if is_raw:
-            return definition.encode_payload(payload), True
+        return definition.encode_payload(payload), True
     except PayloadInvalid:
         if _is_valid(definition, payload, RAW_VERSION):  # It is valid, but cannot be stored unchanged.
             raise
         return payload, False
-    return payload, _is_valid(definition, payload, version)
 
 
 def _is_valid(definition: Definition, payload: object, version: int) -> bool:
