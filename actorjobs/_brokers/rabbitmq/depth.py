@@ -182,16 +182,17 @@ class DepthReconciler:
         tolerance = TOLERANCE * sample.startable
         surplus = min(sample.drift, previous)
         shortfall = min(-sample.drift, -previous)
-        await self._policies.clean_rejected()
+        rejected = await self._policies.clean_rejected()
         if shortfall > tolerance and sample.messages < MAX_DEPTH:
+            if rejected is None:
+                rejected = await self._policies.count_rejected()
             limit = min(shortfall, round(MESSAGES_PER_SECOND * INTERVAL), MAX_DEPTH - sample.messages)
-            self._drifts[queue] = sample.drift + await self._publish_shortfall(queue, sample, limit)
+            self._drifts[queue] = sample.drift + await self._publish_shortfall(queue, sample, limit, rejected)
         return (surplus if surplus > tolerance else 0), sample.messages
 
-    async def _publish_shortfall(self, queue: str, sample: _Sample, limit: int) -> int:
+    async def _publish_shortfall(self, queue: str, sample: _Sample, limit: int, rejected: int) -> int:
         """Publish notifications unless that has proved futile, and return their number."""
         last = self._top_ups.get(queue)
-        rejected = await self._policies.count_rejected()
         lost = last.lost_before + 1 if last is not None and last.is_lost(sample, rejected) else 0
         if lost >= MAX_LOST_TOP_UPS:
             self._policies.restrict(queue, VANISHING)

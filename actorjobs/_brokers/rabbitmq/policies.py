@@ -108,24 +108,30 @@ class PolicyMonitor:
         self.restrict(queue, FULL)
         return False
 
-    async def clean_rejected(self) -> None:
-        """Remove dead-lettered notifications, and restrict the queues that dropped them."""
+    async def clean_rejected(self) -> int | None:
+        """Remove dead-lettered notifications, and restrict the queues that dropped them.
+
+        Returns:
+            The depth of the rejected-messages queue, or `None` if it was not fetched or
+            a scan may have changed it.
+        """
         if self._is_scanning or self._clock.monotonic() < self._scan_backoff.ends_at:
-            return
+            return None
         self._is_scanning = True
         try:
-            await self._clean_rejected()
+            depth = await self.count_rejected()
+            for queue, cause in self._causes.items():
+                if depth and cause == OVERFLOWING:  # The same policy may cover the rejected messages.
+                    self.extend(queue)
+            if depth in (0, self._clean_depths.get(self._topology.rejected)):
+                return depth
+            await self._scan_rejected(depth)
+            return None
         finally:
             self._is_scanning = False
 
-    async def _clean_rejected(self) -> None:
+    async def _scan_rejected(self, depth: int) -> None:
         name = self._topology.rejected
-        depth = await self._fetch_depth(name)
-        for queue, cause in self._causes.items():
-            if depth and cause == OVERFLOWING:  # The same policy may cover the rejected messages.
-                self.extend(queue)
-        if depth in (0, self._clean_depths.get(name)):
-            return
         self._clean_depths.pop(name, None)
         remaining = depth
         while remaining > 0 and (

@@ -107,8 +107,7 @@ class JobRecorder:
         if not accepted.existing or accepted.run_id != envelope.id:
             return accepted
         try:
-            run = await self._store.runs.get(envelope.id)
-            has_payload = await self._store.runs.has_payload(envelope)
+            run, has_payload = await self._store.runs.compare_payload(envelope)
         except RunNotFound:
             raise StoreUnavailable(f"Run {envelope.id} was deleted while a message was compared with it.") from None
         if run.missing_key is not None:

@@ -115,10 +115,11 @@ class RunStore(Repository):
         return envelope.model_copy(update={"after": after}) if after else envelope
 
     @reads
-    def has_payload(self, connection: Connection, envelope: Envelope) -> bool:
-        """Return whether the run with the envelope's ID was dispatched with its payload."""
+    def compare_payload(self, connection: Connection, envelope: Envelope) -> tuple[Run, bool]:
+        """Return the run with the envelope's ID, and whether their payloads match."""
         row = self._context.fetch_run_row(connection, envelope.id)
-        return is_same_payload(row["fingerprint"] or fingerprint(row_to_envelope(row)), fingerprint(envelope))
+        [run] = self._context.load_runs(connection, [row])
+        return run, is_same_payload(row["fingerprint"] or fingerprint(row_to_envelope(row)), fingerprint(envelope))
 
     @reads
     def dispatched_by(self, connection: Connection, run_id: str) -> str | None:
