@@ -20,7 +20,6 @@ from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.definition import normalize_empty_payload
 from actorjobs._jobs.dispatch.routing import (
     ExternalPublisher,
-    dispatching_in,
     external_publisher,
     inherited_fields,
     tenant,
@@ -77,7 +76,7 @@ class JobRecorder:
         """
         token = external_publisher.set(ExternalPublisher(message.user))
         try:
-            with within_trace_of(message.text_headers) if message.headers else dispatching_in({}):
+            with within_trace_of(message.text_headers):
                 envelope = self._build_envelope(queue, message)
                 with tenant(envelope.tenant):
                     await self._dispatch_with_retries(envelope)

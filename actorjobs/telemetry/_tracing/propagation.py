@@ -126,6 +126,10 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
     if read_span_context(trace.get_current_span()).is_valid:
         yield
         return
+    if not headers:  # Skip the cost of the propagators.
+        with dispatching_in({}):
+            yield
+        return
     # With OTEL_PROPAGATORS=none, this returns the context unchanged.
     extracted = _extract(headers, context.get_current())
     fields: dict[str, str] = {}
