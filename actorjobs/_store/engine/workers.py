@@ -128,11 +128,8 @@ class Workers(Repository):
         connection.execute(delete(workers).where(workers.c.id == owner))
 
     @writes
-    def set_blocking_run(self, connection: Connection, owner: str, run_id: str) -> None:
-        """Record the run that is blocking this worker's event loop.
-
-        If the worker is declared dead, only this run's attempt counts as lost.
-        """
+    def set_blocking_run(self, connection: Connection, owner: str, run_id: str | None) -> None:
+        """Record the run that is blocking this worker's event loop, if any."""
         connection.execute(update(workers).where(workers.c.id == owner).values(blocking_run_id=run_id))
 
     @writes

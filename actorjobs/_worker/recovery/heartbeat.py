@@ -125,8 +125,9 @@ class Heartbeat:
         logger.critical(
             "The event loop has been blocked for %.0f s. Abandoning its runs.", self._monitor.take_peak_lag()
         )
+        owner = self._lease.owner or ""
         with suppress(Exception):
-            if (owner := self._lease.owner) and (culprit := self._monitor.find_culprit()):
+            if culprit := self._monitor.find_culprit():
                 await store.workers.set_blocking_run(owner, culprit[0])
         if self._exit_when_stuck:
             stop_subprocesses()
@@ -134,6 +135,7 @@ class Heartbeat:
         while self._monitor.is_stuck and not self._stopping.done():
             self._lease.check()  # The lease guard cannot run, so surrender from here.
             await asyncio.sleep(TICK_SECONDS)
+        await store.workers.set_blocking_run(owner, None)
 
 
 class VirtualHeartbeat:

@@ -14,6 +14,7 @@ from actorjobs._model.lease import LockState
 from actorjobs._model.run import new_id
 from actorjobs._store import Store, open_store
 from actorjobs._support.lease import LeaseTiming
+from actorjobs._tasks import run_in_new_loop
 from actorjobs._worker.recovery import heartbeat, loop_monitor
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import read_lock
@@ -105,6 +106,7 @@ async def test_stuck_loop_names_its_run_and_surrenders_until_it_recovers(
             stuck.setattr(loop_monitor, "STUCK_AFTER_SECONDS", 0.02)
             block_until(lambda: "Abandoning its runs" in caplog.text)
             block_until(has_surrendered)
+            assert [worker.blocking_run_id for worker in run_in_new_loop(store.workers.list)] == [RUN_ID]
         assert exits == (["subprocesses", heartbeat.EXIT_STUCK] if is_dedicated else [])
-        assert [worker.blocking_run_id for worker in await store.workers.list()] == [RUN_ID]
         await until(lambda: lease.claiming_owner)
+        assert [worker.blocking_run_id for worker in await store.workers.list()] == [None]
