@@ -19,7 +19,7 @@ from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Superv
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.lifecycle import AttemptResult, decide
+from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.threads import AttemptThreads, current_threads
@@ -101,6 +101,8 @@ class RunningAttempt:
         `claimed_at` is the monotonic time at which the actor received the claim.
         """
         self.claim = claim
+        self.counters: AttemptCounters = claim
+        """The run's current counters, which progress can change after the claim."""
         self.slot = slot
         self.traceparent = new_traceparent(claim.traceparent) if span is None else span.traceparent
         self.is_cancelable = False
@@ -372,7 +374,7 @@ class RunningAttempt:
         return Settlement(
             claim=claim,
             outcome=result.outcome,
-            decision=decide(claim, result),
+            decision=decide(self.counters, result),
             suspension=result.suspension,
             result=result.value,
             error=result.error,

@@ -87,7 +87,7 @@ class Executor:
         self._tracer = services.tracer if services.tracer.is_on else None
         self.variables = contextvars.copy_context()
         self._is_draining = False
-        self._unstarted: dict[str, tuple[Claim, asyncio.Event]] = {}
+        self._unstarted: dict[str, tuple[Claim, asyncio.Event, asyncio.Event]] = {}
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
 
@@ -223,15 +223,16 @@ class Executor:
         if run_id in self.running:
             self.running[run_id].request_cancel(force=force)
         elif run_id in self._unstarted:
-            claim, canceled = self._unstarted[run_id]
+            claim, canceled, wakeup = self._unstarted[run_id]
             if force or not self._services.registry.jobs[claim.job].is_durable:  # A durable run must compensate.
                 canceled.set()
+                wakeup.set()
 
     @contextmanager
-    def watch_cancellation(self, claim: Claim) -> Generator[asyncio.Event]:
-        """Yield an event that is set if a run that is waiting to start is canceled."""
+    def watch_cancellation(self, claim: Claim, wakeup: asyncio.Event) -> Generator[asyncio.Event]:
+        """Yield an event that is set, along with `wakeup`, if an unstarted run is canceled."""
         canceled = asyncio.Event()
-        self._unstarted[claim.run_id] = claim, canceled
+        self._unstarted[claim.run_id] = claim, canceled, wakeup
         try:
             yield canceled
         finally:

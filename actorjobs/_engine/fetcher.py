@@ -159,6 +159,7 @@ class Fetcher:
     async def stop(self) -> None:
         """Stop claiming. Runs from a claim that is in flight still go to the pool."""
         self._load.is_stopping = True
+        self._candidates.changed.set()
         self._background.retire()
         await self._background.wait_stopped()
 
@@ -195,6 +196,7 @@ class Fetcher:
             return None
         finally:
             self._load.is_claiming = False
+            self._candidates.changed.set()
         self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()

@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 from typing import Protocol
 
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
+from actorjobs._model.poison import is_reset_by_progress
+from actorjobs._store import Store
 from actorjobs._support.clock import Clock, Timer
+from actorjobs.errors import StoreUnavailable
 
 logger = logging.getLogger("actorjobs.worker")
 
 ISOLATION_SECONDS = 30.0
 """The limit on both the wait for other runs and the candidate's time alone."""
-CHECK_INTERVAL = 0.05
 TURN_SECONDS = 0.25
 """The pause between two candidates, in which every pool can claim ordinary runs."""
 
@@ -31,7 +34,6 @@ class PoolLoad(Protocol):
 
     is_claiming: bool
     is_held: bool
-    is_stopping: bool
     changed: asyncio.Event
 
     @property
@@ -57,6 +59,8 @@ class PoisonCandidates:
         self._lock = asyncio.Lock()
         self._timer: Timer | None = None
         self.loads: list[PoolLoad] = []
+        self.changed = asyncio.Event()
+        """The event to set after any change that may end a candidate's wait."""
 
     async def claim(self, request: ClaimRequest, owner: str) -> ClaimResult | None:
         """Claim one poison candidate.
@@ -74,30 +78,24 @@ class PoisonCandidates:
             self._hold_claims(True)
             return result
 
-    async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> Claim | None:
-        """Wait until a candidate is the only run in the process, and return its claim.
+    async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> None:
+        """Wait until a candidate is the only run in the process, or `is_valid()` is false.
 
         Stop waiting after `ISOLATION_SECONDS`, or as soon as another handler has run
-        for that long. Return `None` if the claim must be released, because the worker
-        is shutting down or `is_valid()` has become false.
+        for that long.
         """
         if claim.run_id != self._candidate:
-            return claim
+            return
         started_at = self._clock.monotonic()
-        waited = 0.0
-        while not self._is_alone and max([waited, *self._durations()]) < ISOLATION_SECONDS:
-            if self._clock.is_virtual:  # Sleeping would stall a test that does not advance the clock.
+        while is_valid() and not self._is_alone:
+            remaining = ISOLATION_SECONDS - max([self._clock.monotonic() - started_at, *self._durations()])
+            if remaining < 0.001:  # A rounding error must not start another timer.
                 break
-            await self._clock.sleep(CHECK_INTERVAL)
-            waited = self._clock.monotonic() - started_at
-            if not is_valid() or any(load.is_stopping for load in self.loads):
-                return None
-        if self._clock.is_virtual:
-            self.resume_claims()
-        else:
-            self._timer = self._clock.call_later(ISOLATION_SECONDS, self.resume_claims)
-        # The attempt's deadline and clock count from `claimed_at`.
-        return replace(claim, claimed_at=claim.claimed_at + timedelta(seconds=waited))
+            self.changed.clear()
+            timer = self._clock.call_later(remaining, self.changed.set)
+            await self.changed.wait()
+            timer.cancel()
+        self._timer = self._clock.call_later(ISOLATION_SECONDS, self.resume_claims)
 
     def resume_claims(self) -> None:
         """Let other runs start, even though the candidate has not finished."""
@@ -107,13 +105,10 @@ class PoisonCandidates:
         self._hold_claims(False)
 
     def ended(self, claim: Claim) -> None:
-        """Resume claiming once the candidate is settled, and then admit the next one."""
-        if self._candidate != claim.run_id:
-            return
-        self.resume_claims()
-        if self._clock.is_virtual:
-            self._admit_next()
-        else:
+        """Handle a settled run. After a candidate, resume claiming, then admit the next."""
+        self.changed.set()
+        if self._candidate == claim.run_id:
+            self.resume_claims()
             self._clock.call_later(TURN_SECONDS, self._admit_next)
 
     def _admit_next(self) -> None:
@@ -128,3 +123,11 @@ class PoisonCandidates:
         for load in self.loads:
             load.is_held = is_held
             load.changed.set()
+
+
+async def record_progress(store: Store, attempt: RunningAttempt) -> None:
+    """Reset the run's count of lost attempts, because the attempt has made new progress."""
+    if is_reset_by_progress(attempt.counters.lost_attempts, attempt.claim.forgiven_losses):
+        with suppress(StoreUnavailable):  # The next progress tries again.
+            await store.attempts.forgive_losses(attempt.claim)
+            attempt.counters = replace(attempt.counters, lost_attempts=0)

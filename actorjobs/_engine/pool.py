@@ -11,7 +11,9 @@ import itertools
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -31,6 +33,7 @@ from actorjobs._store.records import QueueInfo
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._tasks import Background, ErrorLog, guard_cancellation
+from actorjobs.errors import StoreUnavailable
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -251,6 +254,7 @@ class Pool:
         self._default_concurrency = options.concurrency
         self._executor = executor
         self._clock = services.clock
+        self._store = services.store
         self._notifier = services.notifier
         self._performers = performers
         self._make_actor = new_actor
@@ -395,11 +399,11 @@ class Pool:
                 self._release(claim)  # The run may have been canceled or rescued again in the meantime.
                 return
             if claim.lost_attempts:
-                isolated = await self._isolate(claim)
-                if isolated is None:
+                started = await self._start_suspect(claim)
+                if started is None:
                     self._release(claim)
                     return
-                claim = isolated
+                claim = started
             performer = self._performers.get(claim.job)
             settlements = await performer(claim, slot) if performer else (await self._executor.perform(claim, slot),)
         except BaseException:
@@ -417,9 +421,20 @@ class Pool:
             self._replace_other_actors(slot.name)
         self._settle(settlements)
 
-    async def _isolate(self, claim: Claim) -> Claim | None:
-        with self._executor.watch_cancellation(claim) as canceled:
-            return await self._candidates.isolate(claim, lambda: self._owner() == claim.owner and not canceled.is_set())
+    async def _start_suspect(self, claim: Claim) -> Claim | None:
+        """Record the start of a run that has lost a worker, or return `None` to release it."""
+
+        def is_valid() -> bool:
+            return self._owner() == claim.owner and not (canceled.is_set() or self.load.is_stopping)
+
+        taken_at = self._clock.monotonic()
+        with self._executor.watch_cancellation(claim, self._candidates.changed) as canceled, suppress(StoreUnavailable):
+            await self._candidates.isolate(claim, is_valid)
+            if is_valid() and await self._store.attempts.record_start(claim) and is_valid():
+                # The attempt's deadline and clock count from `claimed_at`.
+                waited = timedelta(seconds=self._clock.monotonic() - taken_at)
+                return replace(claim, claimed_at=claim.claimed_at + waited)
+        return None
 
     def _replace_other_actors(self, name: str) -> None:
         """Replace every actor in the pool except the named actor.
@@ -454,8 +469,7 @@ class Pool:
             logger.warning("Failed to record the outcome of run %s. The run will be rescued.", claim.run_id)
         if self.load.claimed.get(claim.run_id) == claim.attempt:
             del self.load.claimed[claim.run_id]
-        if claim.lost_attempts:
-            self._candidates.ended(claim)
+        self._candidates.ended(claim)
         self._strategy.settled(claim)
         self.load.settling -= 1
         self.load.settled += 1

@@ -7,7 +7,7 @@ and has no effect if another attempt has since claimed the run.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import field
 from datetime import datetime
 from typing import NamedTuple
 
@@ -70,6 +70,10 @@ class Claim(AttemptCounters):
     partition_key: str = ""
     replay_of: str | None = None
     has_stream: bool | None = None
+    started_attempt: int = 0
+    """The last attempt whose start was recorded, which happens only after a loss."""
+    forgiven_losses: int = 0
+    """The total by which progress has reduced `lost_attempts`."""
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 
@@ -167,6 +171,4 @@ class Settlement:
 def release_claim(claim: Claim) -> Settlement:
     """Build the settlement that releases a claim whose handler never started."""
     decision = decide(claim, AttemptResult(outcome=Outcome.INTERRUPTED))
-    # The handler never ran, so keep the count of lost attempts instead of resetting it.
-    decision = replace(decision, lost_attempts=claim.lost_attempts)
     return Settlement(claim=claim, outcome=Outcome.INTERRUPTED, decision=decision)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from actorjobs._model.poison import delay_after_loss
 from actorjobs._model.run import ErrorInfo, Outcome, RunState, Transition, describe_state
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
@@ -46,11 +47,6 @@ TABLE: dict[tuple[RunState, Transition], RunState] = {
 WAITING = frozenset({S.SCHEDULED, S.QUEUED, S.RETRYING})
 TERMINAL = frozenset({S.SUCCEEDED, S.DEAD_LETTERED, S.CANCELED, S.EXPIRED})
 REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.REOPEN)
-
-POISON_CANDIDATE_THRESHOLD = 2
-PRIME_SUSPECT_THRESHOLD = 3
-POISON_THRESHOLD = 5
-RESCUE_BACKOFF_SECONDS = 2.0
 
 RESULT_REJECTED = "result rejected"
 """The `reason` of a run that succeeded but whose result could not be stored."""
@@ -123,7 +119,6 @@ class AttemptResult:
         suspension: The state of a durable handler that will be resumed.
         is_suspect: Whether the run may have caused the failure of a shared call. This
             counts as one lost attempt, which makes the run's next attempt go alone.
-        is_prime_suspect: Whether this run is the most likely cause of its worker's death.
         members: The result or the unclassified error of each run that shared the call.
     """
 
@@ -136,7 +131,6 @@ class AttemptResult:
     value: str | None = None
     suspension: Suspension | None = None
     is_suspect: bool = False
-    is_prime_suspect: bool = False
     members: Sequence[AttemptResult | BaseException] = ()
 
 
@@ -159,10 +153,8 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
     """Decide what happens to a run after an attempt.
 
     Only failures and timeouts use up attempts. Attempts that are lost because the
-    worker died are counted separately. The first lost attempt has no penalty, and each
-    later one delays the run. After `POISON_THRESHOLD` lost attempts in a row, the run
-    is assumed to be crashing its workers and is dead-lettered. `PRIME_SUSPECT_THRESHOLD`
-    applies instead if the run is the prime suspect for the last loss.
+    worker died are counted separately. Only success resets that count here, so a run
+    cannot crash workers forever by failing or snoozing in between.
 
     Returns:
         The decision, which includes the run's next state.
@@ -184,7 +176,7 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
         state=TABLE[S.RUNNING, transition],
         delay=result.delay if transition is T.SNOOZE else 0.0,
         failures=counters.failures,
-        lost_attempts=1 if result.is_suspect else 0,
+        lost_attempts=0 if transition is T.SUCCEED else max(counters.lost_attempts, int(result.is_suspect)),
         reason=RESULT_REJECTED if transition is T.SUCCEED and result.error is not None else None,
     )
 
@@ -202,22 +194,20 @@ def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
         state=TABLE[S.RUNNING, transition],
         delay=0.0 if is_final else result.delay,
         failures=failures,
-        lost_attempts=0,
+        lost_attempts=counters.lost_attempts,
         reason=reason,
     )
 
 
 def _rescue(counters: AttemptCounters, result: AttemptResult) -> Decision:
-    counts = result.counts
-    lost_attempts = counters.lost_attempts + counts
-    poison = counts and lost_attempts >= (PRIME_SUSPECT_THRESHOLD if result.is_prime_suspect else POISON_THRESHOLD)
-    transition = T.DEAD_LETTER if poison else T.RESCUE
-    backoff = RESCUE_BACKOFF_SECONDS * 2 ** (lost_attempts - 2) if counts and lost_attempts > 1 and not poison else 0.0
+    lost_attempts = counters.lost_attempts + result.counts
+    delay = delay_after_loss(lost_attempts) if result.counts else 0.0
+    transition = T.DEAD_LETTER if delay is None else T.RESCUE
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],
-        delay=backoff,
+        delay=delay or 0.0,
         failures=counters.failures,
         lost_attempts=lost_attempts,
-        reason="poison" if poison else None,
+        reason="poison" if delay is None else None,
     )

@@ -6,6 +6,8 @@ separates them, because an incident ends, whereas a poison run keeps crashing.
 
 from __future__ import annotations
 
+import orjson
+
 LOSS_DELAYS = (0.0, 2.0, 300.0, 3600.0)
 """The delay, in seconds, after each consecutive charged loss."""
 POISON_THRESHOLD = len(LOSS_DELAYS) + 1
@@ -27,6 +29,11 @@ def is_charged(run_id: str, losses: int, *, started: bool, blocking_run_id: str 
 def delay_after_loss(losses: int) -> float | None:
     """Return the delay after consecutive charged losses, or `None` to dead-letter the run."""
     return LOSS_DELAYS[max(losses - 1, 0)] if losses < POISON_THRESHOLD else None
+
+
+def is_new_checkpoint(text: str | None, previous: str | None) -> bool:
+    """Return whether a checkpoint's JSON text has changed, ignoring the order of keys."""
+    return text is not None and orjson.loads(text) != orjson.loads(previous or "{}")
 
 
 def is_reset_by_progress(losses: int, forgiven: int) -> bool:

@@ -302,7 +302,8 @@ class Run:
             durable handler count their failures separately.
         generation: 1, plus the number of times that the handler has raised
             `ContinueAsNew`.
-        lost_attempts: The number of consecutive attempts that lost their worker.
+        lost_attempts: The number of lost workers that were charged to the run since
+            progress last reset the count.
         max_attempts: The number of failures at which the run is dead-lettered.
         timeout: The time limit per attempt, or `None` for no limit.
         inserted_at: The time at which the dispatch was accepted.

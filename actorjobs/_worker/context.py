@@ -15,6 +15,7 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
 from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
+from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
 from actorjobs._jobs.context import ContextInternals
@@ -25,6 +26,7 @@ from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.retry import override_retry
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
@@ -203,11 +205,15 @@ class StoreBackend:
         await self._try_save((self.attempt.claim.fence, "progress", text))  # A later report supersedes a lost one.
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
-        update: ProgressUpdate = (self.attempt.claim.fence, "checkpoint", codec.encode(dict(state)))
+        claim = self.attempt.claim
+        text = codec.encode(dict(state))
+        update: ProgressUpdate = (claim.fence, "checkpoint", text)
         while (outage := await self._try_save(update)) is not None:
             if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
                 raise outage
             await self.services.clock.sleep(RETRY_DELAY)
+        if self.attempt.counters.lost_attempts and is_new_checkpoint(text, claim.checkpoint):
+            await record_progress(self.services.store, self.attempt)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.

@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, RetryItem
+from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
@@ -20,6 +21,7 @@ from actorjobs._jobs.durable.journal import Journal
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
@@ -93,6 +95,8 @@ class StoredJournal:
         """The number of running steps and store calls."""
         self._active_at = 0.0
         self._checkpoints: dict[str, str] = {}
+        self._initial: dict[str, Entry] | None = None
+        """The entries that a run with lost attempts had when this attempt began."""
         self._expiring: dict[str, asyncio.Task[None]] = {}
 
     def start(self) -> None:
@@ -123,7 +127,15 @@ class StoredJournal:
             self._mark_active(-1)
 
     async def load(self) -> Snapshot:
-        return await self._track(self._writer.loads.put(self._fence.run_id))
+        snapshot = await self._track(self._writer.loads.put(self._fence.run_id))
+        await self._check_progress(*snapshot.entries)  # A reload confirms a step from `save_in`.
+        if self._initial is None and self._attempt.counters.lost_attempts:
+            self._initial = {entry.name: entry for entry in snapshot.entries}
+        return snapshot
+
+    async def _check_progress(self, *stored: Entry) -> None:
+        if self._initial is not None and any(_has_advanced(entry, self._initial.get(entry.name)) for entry in stored):
+            await self._track(record_progress(self._services.store, self._attempt))
 
     async def save(self, entry: Entry) -> bool:
         if entry.name in self._expiring:  # The try's timeout is being recorded, so its own outcome is void.
@@ -131,7 +143,10 @@ class StoredJournal:
             return False
         if entry.checkpoint is not None:
             self._checkpoints[entry.name] = entry.checkpoint
-        return await self._track(self._writer.saves.put((self._fence, entry)))
+        is_saved = await self._track(self._writer.saves.put((self._fence, entry)))
+        if is_saved:
+            await self._check_progress(entry)
+        return is_saved
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         return await self._services.store.journal.save_in(self._fence, entry, tx)
@@ -150,6 +165,8 @@ class StoredJournal:
         result = await self._track(self._writer.waits.put((self._fence, wait)))
         if wait.runs and result is not None and result.entry.state == StepState.PENDING:
             self._writer.resolver.schedule_check(wait.runs)  # A run may have finished before the wait was committed.
+        if result is not None:
+            await self._check_progress(result.entry)
         return result
 
     async def reject(self, entry: Entry, reason: str) -> bool:
@@ -188,6 +205,12 @@ class StoredJournal:
     def span(self, name: str) -> AbstractContextManager[object]:
         tracer = self._services.tracer
         return tracer.step(name) if tracer.is_on else nullcontext()
+
+
+def _has_advanced(entry: Entry, before: Entry | None) -> bool:
+    if entry.state == StepState.DONE:
+        return before is None or before.state != StepState.DONE
+    return is_new_checkpoint(entry.checkpoint, None if before is None else before.checkpoint)
 
 
 class _Watch:

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from actorjobs._model.claims import Fence, Settlement
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING, Decision, advance
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, Decision, advance
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Envelope, Outcome, Run, RunState, Transition
 from actorjobs._store.records import RunSummary
 

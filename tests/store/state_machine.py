@@ -22,9 +22,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from actorjobs._brokers.in_process import InProcessNotifier
 from actorjobs._engine.fetcher import Fetcher, Load
-from actorjobs._engine.poison import PoisonCandidates
+from actorjobs._engine.poison import TURN_SECONDS, PoisonCandidates
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttempt, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptCounters, AttemptResult, decide
+from actorjobs._model.poison import LOSS_DELAYS
 from actorjobs._model.run import Envelope, Outcome, RunState
 from actorjobs._store import Store, open_store
 from actorjobs._support.clock import VirtualClock
@@ -78,8 +79,9 @@ class Process:
 
     def _restart(self) -> None:
         self.notifier = InProcessNotifier(store=self.store, clock=self._clock, random=Random(0))
+        self._turns = VirtualClock()  # The pause between candidates must not move the ledger's time.
         self._candidates = PoisonCandidates(
-            clock=self._clock, claim_due=self._claim_due, wake=self.notifier.wake, durations=list
+            clock=self._turns, claim_due=self._claim_due, wake=self.notifier.wake, durations=list
         )
         self._claiming = 0
         self.claims = []
@@ -133,11 +135,15 @@ class Process:
         finally:
             await fetcher.stop()
             self.claims += slots.claims
+            for claim in slots.claims:
+                if claim.lost_attempts:
+                    await self.store.attempts.record_start(claim)
 
-    def done(self, claim: Claim) -> None:
+    async def done(self, claim: Claim) -> None:
         self._candidates.ended(claim)
         self.claims.remove(claim)
         if claim.run_id == self.candidate:
+            await self._turns.advance(TURN_SECONDS)
             self.candidate = None
 
 
@@ -383,7 +389,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         [state] = await process.store.attempts.settle([settlement])
         assert state == self._ledger.settle(settlement, self._clock.now())
         self._settled.append(settlement)
-        process.done(claim)
+        await process.done(claim)
 
     @rule(which=indexes, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=delays)
     def perform(self, which: int, queue: str, outcome: Outcome, delay: float) -> None:
@@ -571,7 +577,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             await self._die(process, "crashes")
         # A lost attempt may cause a backoff, and poison candidates are claimed one at a time.
         for _ in range(3 + 2 * len(self._ledger.runs)):
-            await self._clock.advance(120)
+            await self._clock.advance(max(LOSS_DELAYS))
             await self._sweep(self._store)
             for process, queue in zip(self._processes, QUEUES, strict=True):
                 await self._receive(process, queue, 100, waits=False)

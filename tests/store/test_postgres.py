@@ -43,6 +43,7 @@ from actorjobs.errors import (
     TransactionRolledBack,
     ValueRejected,
 )
+from tests.compatibility.next_release import NEXT
 from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
@@ -382,8 +383,8 @@ async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: 
             await attempt()
 
 
-NEXT_MIGRATION = """
-revision, down_revision = "0002", "0001"
+NEXT_MIGRATION = f"""
+revision, down_revision = "{NEXT}", "{HEAD}"
 
 def upgrade(op):
     op.execute("CREATE TABLE actorjobs_next (id INTEGER)")
@@ -397,18 +398,20 @@ async def test_upgrade_can_be_reverted(
     stores: Stores, empty_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copytree(migrate.MIGRATIONS, tmp_path / "next")
-    (tmp_path / "next" / "versions" / "0002_next.py").write_text(NEXT_MIGRATION)
+    (tmp_path / "next" / "versions" / f"{NEXT}_next.py").write_text(NEXT_MIGRATION)
     store = await stores.made(empty_url)
     with monkeypatch.context() as next_release:
         next_release.setattr(migrate, "MIGRATIONS", tmp_path / "next")
-        next_release.setattr(migrate, "REVISIONS", ("0001", "0002"))
-        next_release.setattr(migrate, "HEAD", "0002")
+        next_release.setattr(migrate, "REVISIONS", (*migrate.REVISIONS, NEXT))
+        next_release.setattr(migrate, "HEAD", NEXT)
         await store.migrate()
-        assert await store.schema_version() == "0002"
+        assert await store.schema_version() == NEXT
         await accepted(await stores.opened(empty_url), envelope())
         await store.downgrade()
     assert await store.schema_version() == HEAD
     await accepted(await stores.opened(empty_url), envelope())
+    for _ in migrate.REVISIONS[1:]:
+        await store.downgrade()
     with pytest.raises(InvalidOption, match="no schema before 0001"):
         await store.downgrade()
 

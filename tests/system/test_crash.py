@@ -15,6 +15,7 @@ import pytest
 import actorjobs as aj
 from actorjobs.config import EMBEDDED
 from tests.brokers.topologies import forget
+from tests.support.poison import skip_loss_delays
 from tests.system.apps import crash_app
 from tests.system.support.checker import TERMINAL, DispatchRecord, find_violations, read_effects, summarize
 from tests.system.support.fleet import Fleet, choose_seed
@@ -78,11 +79,15 @@ async def kill(fleet: Fleet, rng: random.Random, deadline: float) -> int:
 
 
 async def wait_until_finished(runtime: aj.Runtime, fleet: Fleet) -> None:
-    """Wait until all runs have finished or have stopped making progress."""
+    """Wait until all runs have finished or have stopped making progress.
+
+    The random kills have ended, so the long delays of suspects are skipped.
+    """
     before = -1
     deadline = 0.0
     while True:
         await fleet.replace_dead()
+        await skip_loss_delays(runtime)
         counts = await runtime.runs.count_by_state()
         left = sum(counts[state] for state in aj.RunState if state not in TERMINAL)
         if left != before:
@@ -101,7 +106,6 @@ async def test_no_run_is_lost_when_workers_are_killed(system_store_url: str, tmp
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("seconds", "killers"),
-    # A run that kills its worker needs 30 s of backoff to be dead-lettered as poison.
     [pytest.param(3, 0, id="short"), pytest.param(SECONDS, KILLERS, id="full", marks=pytest.mark.long)],
 )
 async def test_no_run_is_lost_on_rabbitmq(

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from actorjobs._model.lifecycle import (
-    POISON_THRESHOLD,
     REOPENABLE,
     TABLE,
     TERMINAL,
@@ -19,6 +18,7 @@ from actorjobs._model.lifecycle import (
     advance,
     decide,
 )
+from actorjobs._model.poison import POISON_THRESHOLD
 from actorjobs._model.run import Outcome, RunState, Transition
 from actorjobs.errors import RunStateConflict
 
@@ -58,16 +58,16 @@ def test_transition_table_invariants() -> None:
     ("outcome", "state", "failures", "lost_attempts"),
     [
         (Outcome.SUCCEEDED, RunState.SUCCEEDED, 1, 0),
-        (Outcome.FAILED, RunState.RETRYING, 2, 0),
-        (Outcome.TIMED_OUT, RunState.RETRYING, 2, 0),
-        (Outcome.CANCELED, RunState.CANCELED, 1, 0),
-        (Outcome.INTERRUPTED, RunState.QUEUED, 1, 0),
-        (Outcome.SNOOZED, RunState.SCHEDULED, 1, 0),
-        (Outcome.SUSPENDED, RunState.SCHEDULED, 1, 0),
+        (Outcome.FAILED, RunState.RETRYING, 2, 3),
+        (Outcome.TIMED_OUT, RunState.RETRYING, 2, 3),
+        (Outcome.CANCELED, RunState.CANCELED, 1, 3),
+        (Outcome.INTERRUPTED, RunState.QUEUED, 1, 3),
+        (Outcome.SNOOZED, RunState.SCHEDULED, 1, 3),
+        (Outcome.SUSPENDED, RunState.SCHEDULED, 1, 3),
         (Outcome.LOST, RunState.RETRYING, 1, 4),
     ],
 )
-def test_only_failures_use_attempts_and_other_outcomes_reset_lost_attempts(
+def test_only_failures_use_attempts_and_only_success_resets_lost_attempts(
     outcome: Outcome, state: RunState, failures: int, lost_attempts: int
 ) -> None:
     decision = decide(
@@ -78,7 +78,7 @@ def test_only_failures_use_attempts_and_other_outcomes_reset_lost_attempts(
     if waits:
         assert decision.delay == 7
     else:
-        assert decision.delay == (8 if outcome is Outcome.LOST else 0)
+        assert decision.delay == (3600 if outcome is Outcome.LOST else 0)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_lost_attempts_back_off_then_dead_letter_as_poison() -> None:
         decide(AttemptCounters(lost_attempts=before), AttemptResult(outcome=Outcome.LOST))
         for before in range(POISON_THRESHOLD)
     ]
-    assert [decision.delay for decision in decisions] == [0, 2, 4, 8, 0]
+    assert [decision.delay for decision in decisions] == [0, 2, 300, 3600, 0]
     assert [decision.state for decision in decisions[:-1]] == [RunState.RETRYING] * 4
     assert (decisions[-1].state, decisions[-1].reason) == (RunState.DEAD_LETTERED, "poison")
 

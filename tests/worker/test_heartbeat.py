@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from datetime import timedelta
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -22,13 +21,12 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lease import LockState
-from actorjobs._model.lifecycle import POISON_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.lease import LeaseTiming
-from actorjobs._worker.maintenance.rescue import Reconciler, rescue, rescue_settlements
+from actorjobs._worker.maintenance.rescue import Reconciler, rescue
 from actorjobs._worker.recovery import loop_monitor
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
@@ -248,40 +246,6 @@ def lost_claim(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Cl
     return row_to_claim(run, owner=owner, lost_attempts=lost_attempts, attempt=attempt)
 
 
-def test_lost_attempt_counts_only_against_suspect_runs() -> None:
-    workers = [
-        WorkerInfo(id="blocked", host="", boot_id="", pid=1, blocking_run_id="named"),
-        WorkerInfo(id="draining", host="", boot_id="", pid=1, is_draining=True),
-    ]
-    newest = lost_claim("patient", "third loss next to an older run", 2)
-    runs = [
-        lost_claim("crowded", "plain", 0),
-        lost_claim("crowded", "candidate", 2),
-        lost_claim("crowded", "fifth loss", POISON_THRESHOLD - 1),
-        lost_claim("first", "second loss alone", 1),
-        lost_claim("second", "third loss alone", 2),
-        lost_claim("blocked", "named", 0),
-        lost_claim("blocked", "neighbor", 4),
-        lost_claim("draining", "deployed", 2),
-        lost_claim("patient", "long", 0),
-        replace(newest, claimed_at=newest.claimed_at + timedelta(seconds=1)),
-    ]
-    decisions = {settlement.fence.run_id: settlement.decision for settlement in rescue_settlements(runs, workers)}
-    assert {run: (decision.lost_attempts, decision.delay, decision.reason) for run, decision in decisions.items()} == {
-        "plain": (1, 0, None),
-        "candidate": (3, 4, None),
-        "fifth loss": (5, 0, "poison"),
-        "second loss alone": (2, 2, None),
-        "third loss alone": (3, 0, "poison"),
-        "named": (1, 0, None),
-        "neighbor": (4, 0, None),
-        "deployed": (2, 0, None),
-        "long": (1, 0, None),
-        "third loss next to an older run": (3, 0, "poison"),
-    }
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])
 async def test_counting_lost_attempts_can_be_disabled(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, lost_attempts: int

@@ -16,7 +16,8 @@ from actorjobs._admin.diagnostics.journal import find_handled_failure, find_open
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
 from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store import Store
 from actorjobs._store.limits.ordering import Head
@@ -432,6 +433,9 @@ def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
             due = f"due in {format_duration(run.available_at - snapshot.now)}, at {_format_time(run.available_at)}"
             failures = f"It has failed {_format_times(run.failures)}. " if run.failures else ""
             yield "not due", f"{failures}The next attempt is {due}." if is_retrying else f"It is {due}."
+        if is_retrying and run.lost_attempts >= POISON_CANDIDATE_THRESHOLD:
+            yield "not due", _describe_losses(run)
+            yield "not due", f"To retry it now, run `actorjobs runs reschedule {run.id} --now`."
         for entry in entries[:MAX_ENTRIES_SHOWN]:
             yield _explain_entry(entry, snapshot.failed_dependencies)
         if len(entries) > MAX_ENTRIES_SHOWN:
@@ -477,6 +481,13 @@ def _explain_wait(entry: StepRecord, failed: Mapping[str, str]) -> tuple[str, st
     since = "" if entry.started_at is None else f" since {_format_time(entry.started_at)}"
     sentence = f"It has been waiting for {awaited}{since}{deadline}.{blocked}"
     return AWAITING_MESSAGE, f"{sentence} Send the message with `runs send`."
+
+
+def _describe_losses(run: Run) -> str:
+    return (
+        f"Its worker was lost {run.lost_attempts} times while running it, so it is suspected of crashing workers. "
+        f"It is delayed after each loss, performed alone, and dead-lettered as poison after {POISON_THRESHOLD} losses."
+    )
 
 
 def _describe_dependency(dependency: Dependency) -> str:
@@ -570,11 +581,7 @@ def _explain_position(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, st
     slots = sum(metadata.queues[run.queue] for metadata in workers)
     running = 0 if queue is None else queue.running
     if run.lost_attempts >= POISON_CANDIDATE_THRESHOLD:
-        sentence = (
-            f"Its worker was lost {run.lost_attempts} times in a row while running it. "
-            "A worker performs such a run alone, and dead-letters it if it crashes the worker again."
-        )
-        yield "poison candidate", sentence
+        yield "poison candidate", _describe_losses(run)
     status = "busy" if running >= slots else "queued"
     usage = f"{min(running, slots)} of {plural(slots, 'slot')}"
     yield status, f"Queue {run.queue} is using {usage} on {plural(len(workers), 'active worker')}."

@@ -246,6 +246,19 @@ class Attempts:
 
         return await self._context.database.write(work, only="one statement")
 
+    async def record_start(self, claim: Claim) -> bool:
+        """Record that the handler is starting. Return `False` if the claim is stale."""
+        return await self._update_run(claim.fence, started_attempt=claim.attempt)
+
+    async def forgive_losses(self, claim: Claim) -> bool:
+        """Reset the count of lost attempts. Return `False` if the claim is stale."""
+        forgiven = claim.forgiven_losses + claim.lost_attempts
+        return await self._update_run(claim.fence, lost_attempts=0, forgiven_losses=forgiven)
+
+    async def _update_run(self, fence: Fence, **values: int) -> bool:
+        statement = update(runs).where(*fence_conditions(fence)).values(values)
+        return await self._context.database.write(lambda connection: connection.execute(statement).rowcount > 0)
+
     async def running(self, owner: str) -> Sequence[Claim]:
         """Return the stored claims of a worker's running runs, without payloads."""
         owned = runs.c.claimed_by == owner, as_indexed(RUNNING_SQL)

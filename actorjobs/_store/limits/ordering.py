@@ -21,7 +21,7 @@ from sqlalchemy import Connection
 
 from actorjobs._jobs.partitions import PARKED, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.cursor import Candidates
 from actorjobs._store.limits.order_keys import OrderKeys

@@ -43,7 +43,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0001"
+HEAD = "0002"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -217,6 +217,8 @@ runs = Table(
     Column("span_id", SpanId),
     Column("trace_id", TraceId),
     Column("result", JsonText),
+    Column("started_attempt", Integer, nullable=False, server_default="0"),
+    Column("forgiven_losses", Integer, nullable=False, server_default="0"),
 )
 
 

@@ -26,7 +26,7 @@ from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitiz
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import BATCH_SIZE
 from actorjobs._store.workflows.successors import find_current_holder
-from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, lock_runs, wake
+from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, lock_runs, wake_unless_lost
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 
@@ -271,7 +271,8 @@ def _wake_recipients(
     if not suspended:
         return []
     awaited = connection.execute(context.dialect.read_latest(_AWAITED_MESSAGES), {"ids": list(suspended)})
-    return wake(connection, [locked[run_id] for run_id in {run_id for run_id, _ in arrived.intersection(awaited)}], now)
+    recipients = {run_id for run_id, _ in arrived.intersection(awaited)}
+    return wake_unless_lost(connection, [locked[run_id] for run_id in recipients], now)
 
 
 def _select_early(context: StoreContext) -> Select[Any, Any, Any, Any]:

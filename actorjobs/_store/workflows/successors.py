@@ -105,7 +105,7 @@ def reopened_values(now: datetime) -> dict[str, Any]:
     """
     cleared = ("finished_at", "expires_at", "cancel_requested_at", "cancel_forced_at", "reason", "replayed_as")
     max_attempts = case((runs.c.max_attempts > runs.c.failures, runs.c.max_attempts), else_=runs.c.failures + 1)
-    counters = {"lost_attempts": 0, "max_attempts": max_attempts, "seq": runs.c.seq + 1}
+    counters = {"lost_attempts": 0, "forgiven_losses": 0, "max_attempts": max_attempts, "seq": runs.c.seq + 1}
     return {
         "state": RunState.QUEUED.value,
         "available_at": now,

@@ -133,6 +133,7 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
         "state": state.value,
         "failures": 0,
         "lost_attempts": 0,
+        "forgiven_losses": 0,
         "seq": runs.c.seq + 1,
         "first_inserted_at": first_inserted_at,
     }

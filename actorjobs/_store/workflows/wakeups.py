@@ -16,10 +16,10 @@ from sqlalchemy import Connection, bindparam, or_, select, update
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import BLOCKED_UNTIL, RunState
+from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, messages, runs, waits
+from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.workflows.graph import BATCH_SIZE
 
@@ -27,7 +27,7 @@ SUSPENDED_STATES = (RunState.SCHEDULED.value, RunState.RETRYING.value)
 
 _LOCKED_COLUMNS = (
     *("id", "state", "queue", "job", "tenant", "attempt", "claimed_by", "available_at"),
-    *("replayed_as", "idempotency_key", "cancel_requested_at"),
+    *("replayed_as", "idempotency_key", "cancel_requested_at", "lost_attempts"),
 )
 _RUNS = (
     select(*runs.c[*_LOCKED_COLUMNS])
@@ -71,6 +71,16 @@ def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[Nex
     return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in suspended]
 
 
+def wake_unless_lost(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
+    """Call `wake`, except for runs in the delay after a loss, which must outlast an incident."""
+
+    def was_lost(row: Row) -> bool:
+        is_last = attempts.c.run_id == row["id"], attempts.c.number == row["attempt"]
+        return connection.scalar(select(attempts.c.outcome).where(*is_last)) == Outcome.LOST
+
+    return wake(connection, [row for row in rows if not (row["lost_attempts"] and was_lost(row))], now)
+
+
 def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str]]:
     """Return the run ID and name of each wait for which something has arrived."""
     return [(run_id, name) for run_id, name in connection.execute(_READY, {"ids": list(run_ids)})]
@@ -104,4 +114,4 @@ def signal_waits(
     is_wait = waits.c.run_id == bindparam("of_run"), waits.c.awaited_id == bindparam("of_awaited")
     connection.execute(update(waits).where(*is_wait, waits.c.state == WAITING_FOR_RUN).values(state=SIGNALED), signaled)
     deferred = {awaited_id for run_id, awaited_id in pairs if run_id not in locked or len(pairs) == BATCH_SIZE}
-    return wake(connection, locked.values(), context.now(connection)), deferred
+    return wake_unless_lost(connection, locked.values(), context.now(connection)), deferred

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
 
 from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import AttemptResult, decide
+from actorjobs._model.poison import is_charged
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
@@ -130,46 +130,23 @@ def _attach_span(settlement: Settlement, span: AttemptSpan) -> Settlement:
 def rescue_settlements(lost: Sequence[Claim], workers: Sequence[WorkerInfo]) -> list[Settlement]:
     """Return the settlements for lost attempts, given the rows of their workers."""
     workers_by_id = {worker.id: worker for worker in workers}
-    settlements: list[Settlement] = []
-    for owner, group in groupby(sorted(lost, key=lambda claim: claim.owner), key=lambda claim: claim.owner):
-        claims = list(group)
-        suspects = _find_suspects(claims, workers_by_id.get(owner))
-        prime_suspect = _find_prime_suspect([claim for claim in claims if claim.run_id in suspects])
-        settlements += [
-            lost_settlement(claim, counts=claim.run_id in suspects, is_prime_suspect=claim is prime_suspect)
-            for claim in claims
-        ]
-    return settlements
+    return [lost_settlement(claim, counts=_is_charged(claim, workers_by_id.get(claim.owner))) for claim in lost]
 
 
-def _find_suspects(claims: Sequence[Claim], worker: WorkerInfo | None) -> set[str]:
-    """Return the IDs of the runs that the loss of their worker counts against.
-
-    That is the run that blocked the event loop, or else every run. A draining worker
-    was probably killed by its process manager, so its runs are not suspects.
-    """
-    if worker is not None and worker.blocking_run_id:
-        return {worker.blocking_run_id}
-    if worker is not None and worker.is_draining:
-        return set()
-    return {claim.run_id for claim in claims}
+def _is_charged(claim: Claim, worker: WorkerInfo | None) -> bool:
+    return is_charged(
+        claim.run_id,
+        claim.lost_attempts,
+        started=claim.started_attempt == claim.attempt,
+        blocking_run_id=None if worker is None else worker.blocking_run_id,
+        draining=worker is not None and worker.is_draining,
+    )
 
 
-def _find_prime_suspect(suspects: Sequence[Claim]) -> Claim | None:
-    """Return the suspect that was claimed after all others, if there is one.
-
-    If that is a poison candidate, the others were too long-running for it to wait for,
-    so they had run for a long time without a crash.
-    """
-    latest = max(filter(None, (claim.claimed_at for claim in suspects)), default=None)  # A corrupt row has none.
-    newest = [claim for claim in suspects if claim.claimed_at == latest]
-    return newest[0] if len(newest) == 1 else None
-
-
-def lost_settlement(claim: Claim, *, counts: bool = True, is_prime_suspect: bool = False) -> Settlement:
+def lost_settlement(claim: Claim, *, counts: bool = True) -> Settlement:
     """Return the settlement for an attempt whose worker died."""
     error = ErrorInfo(name="WorkerLost", message=f"Worker {claim.owner} died or lost its lease during the attempt.")
-    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts, is_prime_suspect=is_prime_suspect))
+    decision = decide(claim, AttemptResult(outcome=Outcome.LOST, counts=counts))
     return Settlement(claim=claim, outcome=Outcome.LOST, decision=decision, error=error)
 
 

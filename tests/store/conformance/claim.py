@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from actorjobs._model.claims import Claim, ClaimRequest, Fence
-from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
 from actorjobs._store.workflows.inbox import Message

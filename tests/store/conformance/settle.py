@@ -11,7 +11,8 @@ import pytest
 from sqlalchemy import select
 
 from actorjobs._model.claims import Claim
-from actorjobs._model.lifecycle import POISON_THRESHOLD, RESCUE_BACKOFF_SECONDS, RESULT_REJECTED
+from actorjobs._model.lifecycle import RESULT_REJECTED
+from actorjobs._model.poison import LOSS_DELAYS, POISON_THRESHOLD
 from actorjobs._model.run import Attempt, ErrorInfo, Outcome, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import attempts
@@ -109,7 +110,7 @@ class Settling(StoreFixtures):
         for lost_attempts in range(1, POISON_THRESHOLD):
             [claim] = await take(store) or await take(store, poison_candidates=True)
             run = await end(store, claim, Outcome.LOST)
-            backoff = 0 if lost_attempts == 1 else RESCUE_BACKOFF_SECONDS * 2 ** (lost_attempts - 2)
+            backoff = LOSS_DELAYS[lost_attempts - 1]
             assert (run.state, run.lost_attempts, run.failures) == (RunState.RETRYING, lost_attempts, 0)
             assert run.available_at == later(clock.now(), backoff)
             await travel(backoff)
@@ -117,13 +118,23 @@ class Settling(StoreFixtures):
         run = await end(store, claim, Outcome.LOST)
         assert (run.id, run.state, run.reason) == (new, RunState.DEAD_LETTERED, "poison")
 
-    async def test_other_outcome_resets_lost_attempts(self, store: Store) -> None:
+    async def test_interruption_keeps_lost_attempts(self, store: Store) -> None:
         await accepted(store, envelope())
         [claim] = await take(store)
         await end(store, claim, Outcome.LOST)
         [claim] = await take(store)
         assert claim.lost_attempts == 1
-        assert (await end(store, claim, Outcome.INTERRUPTED)).lost_attempts == 0
+        assert (await end(store, claim, Outcome.INTERRUPTED)).lost_attempts == 1
+
+    @pytest.mark.core
+    async def test_loss_evidence_is_fenced_and_idempotent(self, store: Store) -> None:
+        stale = await taken(store)
+        await end(store, stale, Outcome.LOST)
+        [claim] = await take(store, queue=stale.queue)
+        for write in (store.attempts.record_start, store.attempts.forgive_losses):
+            assert [await write(claim), await write(claim), await write(stale)] == [True, True, False]
+        [stored] = await store.attempts.running(claim.owner)
+        assert (stored.started_attempt, stored.lost_attempts, stored.forgiven_losses) == (2, 0, 1)
 
     async def test_uncounted_lost_attempt_does_not_increase_counter(self, store: Store) -> None:
         claim = await taken(store)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._model.lifecycle import PRIME_SUSPECT_THRESHOLD
+from actorjobs._model.poison import POISON_THRESHOLD
 
 TERMINAL = {aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.CANCELED, aj.RunState.EXPIRED}
 CLOCK_SLACK_SECONDS = 0.05
@@ -79,19 +79,6 @@ def find_violations(
         run_effects = effects.get(run_id, {})
         errors += _check_run(runs[run_id], attempts[run_id], run_effects, dispatch)
     errors += [f"{run_id}: performed, but never dispatched" for run_id in effects if run_id not in dispatched]
-    # Random kills can hit a healthy run three times. By then, however, it is a poison candidate, and a process
-    # performs only one candidate at a time.
-    poison_runs_by_worker = Counter(
-        attempt.worker
-        for run in runs.values()
-        if run.reason == "poison"
-        for attempt in _lost_attempts(attempts[run.id])[-1:]
-    )
-    errors += [
-        f"the death of {worker} was attributed to {count} runs"
-        for worker, count in poison_runs_by_worker.items()
-        if count > 1
-    ]
     return errors
 
 
@@ -140,11 +127,11 @@ def _check_outcomes(
         yield f"{run.id}: {run.state} with succeeded attempts {succeeded}"
     if succeeded and (run.result != f"{run.id}/{succeeded[0]}" or not run_effects.get(succeeded[0], Effects()).ended):
         yield f"{run.id}: result {run.result!r} is not what attempt {succeeded[0]} returned"
-    if run.reason == "poison" and len(_lost_attempts(attempts)) < PRIME_SUSPECT_THRESHOLD:
+    if run.reason == "poison" and len(_lost_attempts(attempts)) < POISON_THRESHOLD:
         yield f"{run.id}: dead-lettered as poison after {[a.outcome for a in attempts]}"
     if dispatch.kind == "killer" and (run.state, run.reason) != (aj.RunState.DEAD_LETTERED, "poison"):
         yield f"{run.id}: a killer ended as {run.state} ({run.reason})"
-    if dispatch.kind == "plain" and run.state is not aj.RunState.SUCCEEDED and run.reason != "poison":
+    if dispatch.kind == "plain" and run.state is not aj.RunState.SUCCEEDED:
         yield f"{run.id}: {run.state} ({run.reason}), should have succeeded: {[a.outcome for a in attempts]}"
     if dispatch.canceled_waiting and run_effects:
         yield f"{run.id}: canceled while waiting, but started anyway"
