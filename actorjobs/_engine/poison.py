@@ -1,6 +1,6 @@
 """Perform poison candidates alone, so that a crash has only one possible cause.
 
-A poison candidate is a run that has lost its worker twice in a row. The process that
+A poison candidate is a run that has lost its worker at least twice. The process that
 claims one stops claiming and lets its other runs finish first. Claiming before the wait
 means that only one worker in the fleet pauses for each candidate.
 """
@@ -15,8 +15,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.executor import previous_attempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
 from actorjobs._model.poison import is_reset_by_progress
+from actorjobs._model.run import Outcome
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
@@ -74,11 +76,10 @@ class PoisonCandidates:
             if not result.claims:
                 return None
             self._candidate = result.claims[0].run_id
-            logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", self._candidate)
             self._hold_claims(True)
             return result
 
-    async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> None:
+    async def isolate(self, claim: Claim, store: Store, is_valid: Callable[[], bool]) -> None:
         """Wait until a candidate is the only run in the process, or `is_valid()` is false.
 
         Stop waiting after `ISOLATION_SECONDS`, or as soon as another handler has run
@@ -86,6 +87,11 @@ class PoisonCandidates:
         """
         if claim.run_id != self._candidate:
             return
+        previous = await previous_attempt(store, claim)
+        if previous is not None and previous.outcome not in (Outcome.LOST, Outcome.INTERRUPTED):
+            self.resume_claims()  # A run that keeps snoozing or failing must not pause a worker every time.
+            return
+        logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", claim.run_id)
         started_at = self._clock.monotonic()
         while is_valid() and not self._is_alone:
             remaining = ISOLATION_SECONDS - max([self._clock.monotonic() - started_at, *self._durations()])

@@ -20,6 +20,7 @@ from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_ur
 from tests.brokers.pools import notifier_of
 from tests.faults import app
 from tests.faults.app import Work
+from tests.support.poison import skip_loss_delays
 from tests.system.support.checker import TERMINAL, DispatchRecord, Effects, find_violations, read_effects
 
 ROOT = Path(__file__).parents[2]
@@ -127,7 +128,7 @@ class Bench:
         await until(lambda: set(runs) <= set(self.effects()), timeout)
 
     async def wait_until_finished(self, timeout: float = 60.0) -> None:
-        """Wait until every run has finished."""
+        """Wait until every run has finished, skipping the long delays of suspects."""
         deadline = time.monotonic() + timeout
         while True:
             counts = await self.client.runs.count_by_state()
@@ -135,6 +136,7 @@ class Bench:
             if not left:
                 return
             assert time.monotonic() < deadline, f"Unfinished runs: {counts} ({left})"
+            await skip_loss_delays(self.client)
             await asyncio.sleep(0.1)
 
     async def check_history(self, timeout: float = 120.0, *, max_attempts: int | None = None) -> None:

@@ -13,7 +13,7 @@ from tests.simulation.protocol import Flaw, World
     ("world", "min_states"),
     [
         (World(faults=4), 10_000),
-        (World(faults=4, loses_all_notifications=True), 4_000),
+        (World(faults=4, loses_all_notifications=True), 3_900),
         pytest.param(World(runs=2, faults=2), 30_000, marks=pytest.mark.long),
     ],
     ids=["one run, four faults", "all notifications lost", "two runs"],

@@ -26,6 +26,7 @@ from actorjobs.web._cache import SLOW_SECONDS
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages.jobs import success_rate
 from tests.store.conformance.support import envelope
+from tests.support.poison import dispatch_candidate, lose
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
 
@@ -596,3 +597,14 @@ async def test_resumption_is_not_shown_as_a_second_attempt(shop: Shop, suspended
         assert "2 attempts" not in text
         assert "attempt 2" not in text.lower()
         assert "snoozed" not in text.lower()
+
+
+async def test_run_page_explains_and_skips_the_delay_of_a_suspect(shop: Shop) -> None:
+    run_id = await dispatch_candidate(shop.runtime, slow.envelope())
+    await until(lambda: run_id in shop.runtime._session.worker.executor.running)
+    delayed = await lose(shop.runtime, run_id)
+    page = await shop.text(f"/runs/{run_id}")
+    for text in ("The next attempt is due in", "suspected of crashing workers", "Retry now", 'name="at" value="now"'):
+        assert text in page
+    await shop.post(f"/runs/{run_id}/reschedule", at="now")
+    assert (await shop.runtime.runs.get(run_id)).available_at < delayed.available_at

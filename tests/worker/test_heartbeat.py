@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.lease import LockState
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
@@ -33,7 +33,7 @@ from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
 from actorjobs._worker.recovery.lease import Lease, Write
 from actorjobs._worker.recovery.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import row_to_claim, taken
+from tests.store.conformance.support import taken
 from tests.support.services import core_on
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -240,10 +240,6 @@ async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
         }
     finally:
         alive.release()
-
-
-def lost_claim(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Claim:
-    return row_to_claim(run, owner=owner, lost_attempts=lost_attempts, attempt=attempt)
 
 
 @pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])

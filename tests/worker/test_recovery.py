@@ -7,16 +7,15 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from sqlalchemy import update
 
 import actorjobs as aj
 from actorjobs._cli.worker.forking import ChildPipe
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
-from actorjobs._store.schema.tables import runs
 from actorjobs._worker.maintenance import rescue
 from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
+from tests.support.poison import dispatch_candidate
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 
@@ -49,15 +48,6 @@ def lose_insert_responses(monkeypatch: pytest.MonkeyPatch, count: float) -> None
         return results
 
     monkeypatch.setattr(Dispatches, "insert", unreliable)
-
-
-async def dispatch_candidate(runtime: aj.Runtime, envelope: aj.Envelope) -> str:
-    """Dispatch a run that has already lost two workers, and return its ID."""
-    handle = await runtime.dispatch(envelope.model_copy(update={"delay": 3600.0}))
-    mark = update(runs).where(runs.c.id == handle.id).values(lost_attempts=2, available_at=runs.c.inserted_at)
-    await runtime.store.workers._context.database.write(lambda connection: connection.execute(mark))
-    runtime._session.broker.wake()
-    return handle.id
 
 
 async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
