@@ -11,6 +11,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._engine.poison import ISOLATION_SECONDS, TURN_SECONDS
 from tests.conftest import MakeRuntime
+from tests.support.fleet import Fleet, Host
 from tests.support.poison import dispatch_candidate, lose
 from tests.support.waiting import TIMEOUT_SECONDS, until
 from tests.worker.test_recovery import echo, hang
@@ -50,6 +51,7 @@ async def step_checkpoint(ctx: aj.DurableContext, advances: bool) -> None:
     await ctx.step("copy", copy)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("advances", [True, False])
 @pytest.mark.parametrize("job", [checkpoint, step, step_checkpoint], ids=["checkpoint", "step", "step checkpoint"])
 async def test_only_new_progress_resets_the_count(make_runtime: MakeRuntime, job: Any, advances: bool) -> None:
@@ -136,3 +138,33 @@ async def test_snoozing_candidate_keeps_its_count_but_is_isolated_only_once(make
         await clock.advance(1.5)
         run = await runtime.runs.get(run_id)
     assert (run.state, run.attempt, run.lost_attempts) == (aj.RunState.SCHEDULED, 2, 2)
+
+
+@pytest.mark.slow
+async def test_poison_run_kills_three_workers_at_first_and_two_later(sqlite_url: str) -> None:
+    minutes: list[float] = []
+
+    @aj.job("poison:crash")
+    async def crash(ctx: aj.JobContext[Host]) -> None:
+        minutes.append(ctx.app.clock.monotonic() // 60)
+        await ctx.app.crash()
+
+    async with Fleet(sqlite_url, crash, same_host=True, lease=3) as fleet:
+        handle = await fleet.client.dispatch(crash)
+        for seconds in (5, 5, 5, 310, 3610, 5):
+            await fleet.start()
+            await fleet.clock.advance(seconds)
+        assert (minutes, (await handle.run()).reason) == ([0, 0, 0, 5, 65], "poison")
+
+
+@pytest.mark.slow
+async def test_outage_neither_charges_a_run_nor_resets_its_count(sqlite_url: str) -> None:
+    async with Fleet(sqlite_url, hang) as fleet:
+        run_id = await dispatch_candidate(fleet.client, hang.envelope())
+        host = await fleet.start()
+        host.disconnect()
+        await fleet.clock.advance(20)
+        host.reconnect()
+        await fleet.clock.advance(20)
+        run = await fleet.client.runs.get(run_id)
+        assert (run.attempt, run.lost_attempts) == (2, 2)
