@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from datetime import UTC, datetime, timedelta
 
@@ -10,7 +11,7 @@ import pytest
 import actorjobs as aj
 from tests.faults import app
 from tests.faults.app import Work
-from tests.faults.bench import Bench, becomes, until
+from tests.faults.bench import TIMEOUT, Bench, becomes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
 
