@@ -59,7 +59,7 @@ APP = """
     @aj.job("supervisor:exhaust", queue="work")
     async def exhaust() -> None:
         kept.append(b"x" * 250_000_000)
-        while not runtime._session.worker.lease.is_draining:
+        while not runtime._session.worker.lease._is_draining:
             await asyncio.sleep(0.01)
         for _ in range(2):  # The second heartbeat was certainly sent after the shutdown began.
             before = await runtime.store.workers.list()
