@@ -94,6 +94,8 @@ class RunningAttempt:
     """The job context, which is set before the handler starts."""
     members: Sequence[RunningAttempt] = ()
     """The attempts that share this call of the handler, if it performs a chunk."""
+    advanced: frozenset[str] = frozenset()
+    """The sources of the attempt's new progress. See `record_progress`."""
 
     def __init__(self, *, claim: Claim, slot: Slot, span: AttemptSpan | None, claimed_at: float, clock: Clock) -> None:
         """Create an attempt.
@@ -128,6 +130,7 @@ class RunningAttempt:
         self._hold: asyncio.Task[None] | None = None
         self._is_overdue = False
         self._is_released = False
+        self._is_forced = False
         self._outlasts_lease = False
         """Whether the handler uses a thread, and a lost lease is the only reason to stop it."""
 
@@ -159,6 +162,11 @@ class RunningAttempt:
     def is_held(self) -> bool:
         """Whether the attempt would have been settled by now, if not for a thread."""
         return self.caller._hold is not None and self.has_running_threads
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether the attempt is held after a timeout or cancellation, not merely an outage."""
+        return self.is_held and not self.caller._outlasts_lease
 
     @property
     def keeps_claim(self) -> bool:
@@ -273,8 +281,11 @@ class RunningAttempt:
 
     def request_cancel(self, *, force: bool) -> None:
         """Cancel the run, through the context's supervisor unless `force` is set."""
-        if force:
-            self.caller.release()
+        if force and not self._is_forced:  # Every poll repeats the request.
+            self._is_forced = True
+            # The other runs of a healthy shared call still need their keys.
+            if self.is_held or all(member._is_forced for member in self.caller.members):
+                self.caller.release()
         if force or self.supervisor is None:
             self.cancel(CancelReason.CANCELED)
         else:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.executor import previous_attempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
 from actorjobs._model.poison import is_reset_by_progress
-from actorjobs._model.run import Outcome
+from actorjobs._model.run import Attempt, Outcome
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
@@ -46,17 +45,25 @@ class PoisonCandidates:
     """A guard, shared by all pools of a process, that admits one candidate at a time."""
 
     def __init__(
-        self, *, clock: Clock, claim_due: ClaimDue, wake: Callable[[], None], durations: Callable[[], Sequence[float]]
+        self,
+        *,
+        clock: Clock,
+        claim_due: ClaimDue,
+        wake: Callable[[], None],
+        durations: Callable[[], Sequence[float]],
+        previous: Callable[[Claim], Awaitable[Attempt | None]],
     ) -> None:
         """Create the guard.
 
         `wake()` must make all pools check for work. `durations()` returns the seconds
-        for which each handler in the process has been running.
+        for which each handler in the process has been running. `previous(claim)` returns
+        the attempt before the claimed one.
         """
         self._clock = clock
         self._claim_due = claim_due
         self._wake = wake
         self._durations = durations
+        self._previous = previous
         self._candidate: str | None = None
         self._lock = asyncio.Lock()
         self._timer: Timer | None = None
@@ -75,11 +82,16 @@ class PoisonCandidates:
             result = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
             if not result.claims:
                 return None
-            self._candidate = result.claims[0].run_id
-            self._hold_claims(True)
+            previous = await self._previous(result.claims[0])
+            if previous is None or previous.outcome in (Outcome.LOST, Outcome.INTERRUPTED):
+                self._candidate = result.claims[0].run_id
+                logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", self._candidate)
+                self._hold_claims(True)
+            else:  # It has since snoozed or failed without a crash, so more such runs may start alongside it.
+                self._wake()
             return result
 
-    async def isolate(self, claim: Claim, store: Store, is_valid: Callable[[], bool]) -> None:
+    async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> None:
         """Wait until a candidate is the only run in the process, or `is_valid()` is false.
 
         Stop waiting after `ISOLATION_SECONDS`, or as soon as another handler has run
@@ -87,11 +99,6 @@ class PoisonCandidates:
         """
         if claim.run_id != self._candidate:
             return
-        previous = await previous_attempt(store, claim)
-        if previous is not None and previous.outcome not in (Outcome.LOST, Outcome.INTERRUPTED):
-            self.resume_claims()  # A run that keeps snoozing or failing must not pause a worker every time.
-            return
-        logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", claim.run_id)
         started_at = self._clock.monotonic()
         while is_valid() and not self._is_alone:
             remaining = ISOLATION_SECONDS - max([self._clock.monotonic() - started_at, *self._durations()])
@@ -131,9 +138,16 @@ class PoisonCandidates:
             load.changed.set()
 
 
-async def record_progress(store: Store, attempt: RunningAttempt) -> None:
-    """Reset the run's count of lost attempts, because the attempt has made new progress."""
-    if is_reset_by_progress(attempt.counters.lost_attempts, attempt.claim.forgiven_losses):
+async def record_progress(store: Store, attempt: RunningAttempt, source: str, *, is_new: bool) -> None:
+    """Reset the run's count of lost attempts, for as long as any `source` shows new progress.
+
+    A checkpoint can return to its initial value, if the handler starts over every time.
+    """
+    claim = attempt.claim
+    attempt.advanced = attempt.advanced | {source} if is_new else attempt.advanced - {source}
+    is_reset = attempt.advanced and is_reset_by_progress(claim.lost_attempts, claim.forgiven_losses)
+    losses = 0 if is_reset else claim.lost_attempts
+    if losses != attempt.counters.lost_attempts:
         with suppress(StoreUnavailable):  # The next progress tries again.
-            await store.attempts.forgive_losses(attempt.claim)
-            attempt.counters = replace(attempt.counters, lost_attempts=0)
+            await store.attempts.set_losses(claim, losses)
+            attempt.counters = replace(attempt.counters, lost_attempts=losses)

@@ -429,7 +429,7 @@ class Pool:
 
         taken_at = self._clock.monotonic()
         with self._executor.watch_cancellation(claim, self._candidates.changed) as canceled, suppress(StoreUnavailable):
-            await self._candidates.isolate(claim, self._store, is_valid)
+            await self._candidates.isolate(claim, is_valid)
             if is_valid() and await self._store.attempts.record_start(claim) and is_valid():
                 # The attempt's deadline and clock count from `claimed_at`.
                 waited = timedelta(seconds=self._clock.monotonic() - taken_at)

@@ -212,8 +212,9 @@ class StoreBackend:
             if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
                 raise outage
             await self.services.clock.sleep(RETRY_DELAY)
-        if self.attempt.counters.lost_attempts and is_new_checkpoint(text, claim.checkpoint):
-            await record_progress(self.services.store, self.attempt)
+        if claim.lost_attempts:
+            is_new = is_new_checkpoint(text, claim.checkpoint)
+            await record_progress(self.services.store, self.attempt, "checkpoint", is_new=is_new)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.

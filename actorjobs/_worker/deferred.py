@@ -7,7 +7,7 @@ import logging
 
 from actorjobs._engine.executor import Executor
 from actorjobs._model.claims import Settlement
-from actorjobs._model.run import RunState
+from actorjobs._model.run import RunState, describe_state
 from actorjobs._worker.recovery.heartbeat import OpenStore
 from actorjobs._worker.recovery.lease import Lease
 
@@ -50,7 +50,16 @@ class DeferredSettlements:
         try:
             async with asyncio.timeout(WRITE_TIMEOUT):
                 store = await self._open_store()  # The runtime's store is closed by now.
-                await store.attempts.settle(self.pending, skip_locked=True)
+                states = await store.attempts.settle(self.pending, skip_locked=True)
+                for settlement, state in zip(self.pending, states, strict=True):
+                    if isinstance(state, RunState):
+                        claim = settlement.claim
+                        logger.warning(
+                            "Run %s (%s) %s. Exiting to stop its thread.",
+                            claim.run_id,
+                            claim.job,
+                            describe_state(state),
+                        )
                 await self._lease.release(store)
         except Exception as error:  # No error may keep the process from exiting.
             logger.warning("Failed to release the remaining runs (%s). They will be rescued.", type(error).__name__)

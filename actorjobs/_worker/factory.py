@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from actorjobs._brokers.notifier import RecordJob
-from actorjobs._engine.executor import Executor
+from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.pool import ActorFactory, Pool
 from actorjobs._engine.services import Services
@@ -156,6 +157,7 @@ def _build_pools(services: Services, executor: Executor, lease: Lease, options: 
         claim_due=options.claim_due,
         wake=services.notifier.wake,
         durations=lambda: [attempt.seconds for attempt in executor.running.values()],
+        previous=partial(previous_attempt, services.store),
     )
     performers = {name: ChunkPerformer(services, executor) for name, job in services.registry.jobs.items() if job.chunk}
     return [

@@ -22,10 +22,7 @@ The limit is higher because such a handler is probably computing.
 """
 
 IO_SECONDS = 5.0
-"""The replacement for `STALLED_SECONDS` in an application's tests, whose handlers do I/O.
-
-It applies to each attempt until that attempt has exceeded it once.
-"""
+"""The replacement for `STALLED_SECONDS` in an application's tests, whose handlers do I/O."""
 
 POLL_INTERVAL = 0.0005
 MAX_POLL_SECONDS = 0.001
@@ -56,7 +53,7 @@ class IdleCheck:
         self._settled_at_recheck = 0
         self._expects_io = expects_io
         self._stalled: set[RunningAttempt] = set()
-        """The running attempts that have exceeded `IO_SECONDS`."""
+        """The running attempts that have exceeded `IO_SECONDS`, which are not waited for again."""
 
     def mark_dirty(self) -> None:
         """Make the next `wait` check for due work.
@@ -72,6 +69,12 @@ class IdleCheck:
             return False
         is_quiet = self._writer.is_idle and self._resolver.is_idle
         return is_quiet and not self._has_runs() and self._worker.services.notifier.is_idle
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether all runs in flight are waiting for threads that should have stopped."""
+        hung = {run_id for run_id, attempt in self._worker.executor.running.items() if attempt.is_hung}
+        return bool(hung) and all(pool.load.claimed.keys() <= hung for pool in self._worker.pools)
 
     def recheck(self) -> bool:
         """Search for parked runs that can start, unless nothing ran since the last search.
@@ -133,14 +136,18 @@ class IdleCheck:
         held = self._worker.executor.held_runs  # Their threads may never return.
         if held and all(pool.load.claimed.keys() <= held for pool in self._worker.pools):
             return 0.0
-        running = [attempt for attempt in self._worker.executor.running.values() if not attempt.is_held]
+        running = [
+            attempt
+            for attempt in self._worker.executor.running.values()
+            if not (attempt.is_held or attempt in self._stalled)
+        ]
         if any(map(_is_computing, running)):
             return BUSY_SECONDS
         return IO_SECONDS if any(map(self._may_await_io, running)) else STALLED_SECONDS
 
     def _may_await_io(self, attempt: RunningAttempt) -> bool:
         supervisor = attempt.supervisor
-        return self._expects_io and attempt not in self._stalled and not (supervisor and supervisor.is_waiting)
+        return self._expects_io and not (supervisor and supervisor.is_waiting)
 
 
 def _is_computing(attempt: RunningAttempt) -> bool:

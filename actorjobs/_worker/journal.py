@@ -129,13 +129,18 @@ class StoredJournal:
     async def load(self) -> Snapshot:
         snapshot = await self._track(self._writer.loads.put(self._fence.run_id))
         await self._check_progress(*snapshot.entries)  # A reload confirms a step from `save_in`.
-        if self._initial is None and self._attempt.counters.lost_attempts:
+        if self._initial is None and self._attempt.claim.lost_attempts:
             self._initial = {entry.name: entry for entry in snapshot.entries}
         return snapshot
 
     async def _check_progress(self, *stored: Entry) -> None:
-        if self._initial is not None and any(_has_advanced(entry, self._initial.get(entry.name)) for entry in stored):
-            await self._track(record_progress(self._services.store, self._attempt))
+        if self._initial is None:
+            return
+        for entry in stored:
+            if "completed" not in self._attempt.advanced:  # Unlike a checkpoint, a completed operation is final.
+                source = "completed" if entry.state == StepState.DONE else f"step {entry.name}"
+                is_new = _has_advanced(entry, self._initial.get(entry.name))
+                await self._track(record_progress(self._services.store, self._attempt, source, is_new=is_new))
 
     async def save(self, entry: Entry) -> bool:
         if entry.name in self._expiring:  # The try's timeout is being recorded, so its own outcome is void.

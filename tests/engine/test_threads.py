@@ -253,6 +253,33 @@ async def test_a_disconnected_worker_keeps_a_thread_from_the_workers_on_its_host
         work.finish.set()
 
 
+async def test_forcing_one_run_of_a_healthy_chunk_does_not_release_the_others(
+    open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work
+) -> None:
+    job = declare("chunk", work, limits=aj.Concurrency(1), timeout=TIMEOUT)
+    async with open_runtime(job) as runtime:
+        first, second = await runtime.dispatch_many([job.envelope(Item()), job.envelope(Item())])
+        await until(lambda: work.events)
+        await runtime.runs.cancel(first.id, force=True)
+        await clock.advance(PAST_TIMEOUT)
+        await assert_held(runtime, second.id)
+        work.finish.set()
+
+
+async def test_the_clock_waits_for_a_blocked_thread_only_once(
+    open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._worker.idle.IO_SECONDS", 0.002)
+    job = declare("function", work)
+    async with open_runtime(job):
+        await work.start(job)
+        await clock.settle()
+        monkeypatch.setattr("actorjobs._worker.idle.BUSY_SECONDS", 2 * TIMEOUT_SECONDS)
+        await clock.advance(1)
+        assert work.events == ["start"]
+        work.finish.set()
+
+
 async def test_a_held_thread_delays_neither_the_clock_nor_an_embedded_shutdown(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,7 +81,11 @@ class Process:
         self.notifier = InProcessNotifier(store=self.store, clock=self._clock, random=Random(0))
         self._turns = VirtualClock()  # The pause between candidates must not move the ledger's time.
         self._candidates = PoisonCandidates(
-            clock=self._turns, claim_due=self._claim_due, wake=self.notifier.wake, durations=list
+            clock=self._turns,
+            claim_due=self._claim_due,
+            wake=self.notifier.wake,
+            durations=list,
+            previous=lambda _: asyncio.sleep(0),
         )
         self._claiming = 0
         self.claims = []

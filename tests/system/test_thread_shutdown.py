@@ -39,6 +39,20 @@ async def context():
 runtime = aj.Runtime(jobs=[stuck], context=context, grace=0)
 """
 
+HUNG_APP = """
+import threading
+import actorjobs as aj
+from actorjobs._worker import deferred
+
+deferred.WRITE_TIMEOUT = 100
+
+@aj.job("test:stuck", limits=aj.Concurrency(1))
+def stuck() -> None:
+    threading.Event().wait()
+
+runtime = aj.Runtime(jobs=[stuck], grace=0)
+"""
+
 
 @aj.job("test:stuck")
 def stuck() -> None:
@@ -61,3 +75,19 @@ async def test_the_run_stays_claimed_during_cleanup(every_url: str, tmp_path: Pa
         assert b"During cleanup: running" in output
         assert [attempt.outcome for attempt in await runtime.runs.attempts(run.id)] == [aj.Outcome.INTERRUPTED]
         assert (await runtime.runs.explain(run.id)).status == "no worker"
+
+
+@pytest.mark.slow
+async def test_burst_worker_exits_despite_a_hung_thread(sqlite_url: str, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(HUNG_APP, encoding="utf-8")
+    async with aj.Runtime(store=sqlite_url, jobs=[stuck]).client():
+        run = await stuck.options(timeout=0.1, retry=aj.Retry(1)).dispatch()
+        worker = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "actorjobs", "worker", "shop:runtime", "--burst"),
+            cwd=tmp_path,
+            env={**os.environ, "ACTORJOBS_STORE_URL": sqlite_url},
+            stderr=asyncio.subprocess.PIPE,
+        )
+        _, log = await worker.communicate()
+        assert (worker.returncode, (await run.run()).state) == (0, aj.RunState.DEAD_LETTERED)
+        assert b"dead-lettered. Exiting to stop its thread." in log

@@ -30,6 +30,7 @@ async def count_losses(runtime: aj.Runtime, clock: aj.VirtualClock, run_id: str,
 
 @aj.job("poison:checkpoint")
 async def checkpoint(ctx: aj.JobContext, advances: bool) -> None:
+    await ctx.checkpoint(page=0)  # Starting over changes the checkpoint, but only until it has caught up.
     state = {"page": ctx.attempt if advances else 1, "size": 10}
     await ctx.checkpoint(**dict(sorted(state.items(), reverse=ctx.attempt == 1)))
     await asyncio.Event().wait()
@@ -45,6 +46,7 @@ async def step(ctx: aj.DurableContext, advances: bool) -> None:
 @aj.job("poison:step-checkpoint")
 async def step_checkpoint(ctx: aj.DurableContext, advances: bool) -> None:
     async def copy() -> None:
+        await ctx.checkpoint(page=0)
         await ctx.checkpoint(page=ctx.attempt if advances else 1)
         await asyncio.Event().wait()
 
@@ -138,6 +140,21 @@ async def test_snoozing_candidate_keeps_its_count_but_is_isolated_only_once(make
         await clock.advance(1.5)
         run = await runtime.runs.get(run_id)
     assert (run.state, run.attempt, run.lost_attempts) == (aj.RunState.SCHEDULED, 2, 2)
+
+
+async def test_candidates_that_have_snoozed_run_concurrently(make_runtime: MakeRuntime) -> None:
+    @aj.job("poison:resume")
+    async def resume(ctx: aj.JobContext) -> None:
+        if ctx.attempt == 1:
+            raise aj.Snooze(10)
+        await asyncio.Event().wait()
+
+    clock = aj.VirtualClock()
+    async with make_runtime(resume, clock=clock, grace=0) as runtime:
+        for _ in range(3):
+            await dispatch_candidate(runtime, resume.envelope())
+        await clock.advance(12)
+        assert runtime.statistics()["default"].busy == 3
 
 
 @pytest.mark.slow

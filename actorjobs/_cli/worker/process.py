@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import math
 import os
 import sys
 import threading
@@ -222,6 +223,7 @@ class _WorkerProcess:
         self._is_draining = False
         self._notifier = notifier
         self._lease: Lease | None = None
+        self._hung_since = math.inf
 
     async def run(self, parent_pipe: int | None) -> int:
         self._stop = asyncio.Event()
@@ -334,10 +336,19 @@ class _WorkerProcess:
             longest_lease = max((worker.lease for worker in others), default=0)
             async with asyncio.timeout(longest_lease + SESSION_TRUST_SECONDS):
                 while not self._stop.is_set() and await has_silent_workers(store, others, self._runtime.statistics()):
-                    await wait_for_event(self._stop, RESCUE_CHECK_INTERVAL)
+                    if await wait_for_event(self._stop, RESCUE_CHECK_INTERVAL):
+                        logger.warning(
+                            "Stopping before the lease of a silent worker has expired, so its runs were not rescued. "
+                            "A burst worker needs more than %g s for that.",
+                            longest_lease,
+                        )
 
     def _is_done(self) -> bool:
         idle = self._runtime._session.idle  # pyright: ignore[reportPrivateUsage]
+        if idle is not None and idle.is_hung:  # Only exiting stops a thread, and it may never return.
+            self._hung_since = min(self._hung_since, time.monotonic())
+            return time.monotonic() - self._hung_since >= self._grace
+        self._hung_since = math.inf
         return idle is None or (idle.is_idle and not idle.recheck())
 
     async def _log_backlog(self) -> None:

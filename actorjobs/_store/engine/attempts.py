@@ -250,10 +250,10 @@ class Attempts:
         """Record that the handler is starting. Return `False` if the claim is stale."""
         return await self._update_run(claim.fence, started_attempt=claim.attempt)
 
-    async def forgive_losses(self, claim: Claim) -> bool:
-        """Reset the count of lost attempts. Return `False` if the claim is stale."""
-        forgiven = claim.forgiven_losses + claim.lost_attempts
-        return await self._update_run(claim.fence, lost_attempts=0, forgiven_losses=forgiven)
+    async def set_losses(self, claim: Claim, losses: int) -> bool:
+        """Forgive all but `losses` of the lost attempts. Return `False` if the claim is stale."""
+        forgiven = claim.forgiven_losses + claim.lost_attempts - losses
+        return await self._update_run(claim.fence, lost_attempts=losses, forgiven_losses=forgiven)
 
     async def _update_run(self, fence: Fence, **values: int) -> bool:
         statement = update(runs).where(*fence_conditions(fence)).values(values)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -131,7 +132,7 @@ class Settling(StoreFixtures):
         stale = await taken(store)
         await end(store, stale, Outcome.LOST)
         [claim] = await take(store, queue=stale.queue)
-        for write in (store.attempts.record_start, store.attempts.forgive_losses):
+        for write in (store.attempts.record_start, partial(store.attempts.set_losses, losses=0)):
             assert [await write(claim), await write(claim), await write(stale)] == [True, True, False]
         [stored] = await store.attempts.running(claim.owner)
         assert (stored.started_attempt, stored.lost_attempts, stored.forgiven_losses) == (2, 0, 1)
