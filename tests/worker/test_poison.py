@@ -63,6 +63,29 @@ async def test_only_new_progress_resets_the_count(make_runtime: MakeRuntime, job
         assert await count_losses(runtime, clock, handle.id, 2) == [1, 1 if advances else 2]
 
 
+async def test_step_in_a_transaction_is_progress_even_if_it_never_returns(every_url: str) -> None:
+    committed = asyncio.Event()
+
+    @aj.job("poison:book")
+    async def book(ctx: aj.DurableContext) -> None:
+        async def commit_and_hang() -> None:
+            async with runtime.store.engine.begin() as tx:
+                await ctx.record_step_in(tx, None)
+            committed.set()
+            await asyncio.Event().wait()
+
+        await ctx.step("book", commit_and_hang)
+
+    async with Fleet(every_url, book, same_host=True) as fleet:
+        runtime = fleet.client
+        run_id = await dispatch_candidate(runtime, book.envelope())
+        host = await fleet.start()
+        await committed.wait()
+        host.kill()
+        await runtime.diagnose(repair=True)
+        assert (await runtime.runs.get(run_id)).lost_attempts == 1
+
+
 @pytest.mark.slow
 async def test_cap_ends_a_loop_until_an_operator_retries(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -11,7 +12,7 @@ from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, exist
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
-from actorjobs._model.claims import Fence, Settlement
+from actorjobs._model.claims import Claim, Fence, Settlement
 from actorjobs._model.journal import Entry, Snapshot, StepKind, StepRecord, StepState, Wait, WaitResult
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
@@ -170,6 +171,22 @@ class JournalStore(Repository):
             return True
 
         return await self._user_transactions.run(tx, work)
+
+    @writes
+    def forgive_if_progressed(self, connection: Connection, claim: Claim) -> Claim:
+        """Reset the losses of a lost attempt that completed an operation, and return its claim.
+
+        Its worker may have died before it could do so, especially after `save_in`.
+        """
+        done = steps.c.run_id == claim.run_id, steps.c.attempt == claim.attempt, steps.c.state == StepState.DONE.value
+        owned = select(runs.c.id).where(*fence_conditions(claim.fence)).with_for_update(skip_locked=True)
+        if not (connection.scalar(select(exists().where(*done))) and connection.scalar(owned)):
+            return claim
+        forgiven = claim.forgiven_losses + claim.lost_attempts
+        connection.execute(
+            update(runs).where(runs.c.id == claim.run_id).values(lost_attempts=0, forgiven_losses=forgiven)
+        )
+        return replace(claim, lost_attempts=0, forgiven_losses=forgiven)
 
     @writes
     def wait(

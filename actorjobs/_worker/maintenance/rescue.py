@@ -14,7 +14,7 @@ from actorjobs._engine.fetcher import Load
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import AttemptResult, decide
-from actorjobs._model.poison import is_charged
+from actorjobs._model.poison import is_charged, is_reset_by_progress
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
@@ -80,6 +80,8 @@ async def rescue(
 async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_attempts: bool) -> bool:
     """Settle lost attempts. Return `False` if all of their runs were locked."""
     if count_lost_attempts:
+        forgive = services.store.journal.forgive_if_progressed
+        lost = [await forgive(c) if is_reset_by_progress(c.lost_attempts, c.forgiven_losses) else c for c in lost]
         settlements = rescue_settlements(lost, await services.store.workers.list(with_metadata=False))
     else:
         settlements = [lost_settlement(claim, counts=False) for claim in lost]
