@@ -18,7 +18,7 @@ SESSION_TRUST_SECONDS = 60.0
 
 
 class Phase(IntEnum):
-    """What the holder of a lease may do. A renewal returns it to `CLAIMING`."""
+    """The state of a lease, as seen by its holder. A renewal returns it to `CLAIMING`."""
 
     CLAIMING = auto()
     HOLDING = auto()
@@ -29,7 +29,7 @@ class Phase(IntEnum):
 
 
 class LockState(Enum):
-    """What a worker's lock file proves."""
+    """The state of a worker's lock file."""
 
     HELD = auto()
     RELEASED = auto()

@@ -81,7 +81,10 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
     """Settle lost attempts. Return `False` if all of their runs were locked."""
     if count_lost_attempts:
         forgive = services.store.journal.forgive_if_progressed
-        lost = [await forgive(c) if is_reset_by_progress(c.lost_attempts, c.forgiven_losses) else c for c in lost]
+        lost = [
+            await forgive(claim) if is_reset_by_progress(claim.lost_attempts, claim.forgiven_losses) else claim
+            for claim in lost
+        ]
         settlements = rescue_settlements(lost, await services.store.workers.list(with_metadata=False))
     else:
         settlements = [lost_settlement(claim, counts=False) for claim in lost]

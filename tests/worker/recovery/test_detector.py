@@ -1,4 +1,4 @@
-"""What an observer remembers, and when it searches for lost runs."""
+"""An observer's state, and the timing of its searches for lost runs."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def test_verdict(lock: LockState, silence: float, session_age: float, expected: 
 def test_holder_has_surrendered_before_its_lease_can_expire(lease: float) -> None:
     timing = LeaseTiming(lease)
     ages = (lease * percent / 100 for percent in range(200))
-    # In the worst case, the observer saw the heartbeat at once, and the holder's last check is one interval old.
+    # In the worst case, the observer saw the heartbeat immediately, and the holder's last check is one interval old.
     expiry = next(age for age in ages if verdict(LockState.UNKNOWN, silence=age, lease=lease) is Verdict.EXPIRED)
     assert phase(expiry - timing.check_interval, timing) is Phase.SURRENDERED
 
