@@ -360,7 +360,8 @@ class QueueConsumer:
         if notification is None:
             self.job_messages += 1
             self._policies.extend(self.queue)
-            if await self._process_job(delivery, message) and delivery.attempt is not None:
+            await self._process_job(delivery, message)
+            if delivery.attempt is not None:
                 notification = Notification(delivery.attempt)
         else:
             self.notifications += 1
@@ -370,8 +371,8 @@ class QueueConsumer:
         self._notifier.wake(self.queue)
         self._changed.set()
 
-    async def _process_job(self, delivery: _Delivery, message: DeliveredMessage) -> bool:
-        """Record or reject a job message, and return `True` if it stays held."""
+    async def _process_job(self, delivery: _Delivery, message: DeliveredMessage) -> None:
+        """Record or reject a job message, and set `delivery.attempt` if it stays held."""
         job = read_job_message(message)
         held = self._held
         recording = self._recording
@@ -385,7 +386,7 @@ class QueueConsumer:
         # A rejected message may share its run ID with the message that created the run.
         if disposition == "recorded" and delivery.announced is not None:
             delivery.attempt = delivery.announced
-            return True
+            return
         channel = message.channel
         with suppress(BrokerUnavailable, ChannelRejected):
             if disposition == "uncopyable":  # RabbitMQ dead-letters it to the rejected-messages queue.
@@ -393,7 +394,6 @@ class QueueConsumer:
             else:
                 await call_driver(channel.basic_ack(delivery.tag))
             held.remove(delivery)  # Until now, it has kept cumulative acknowledgments from passing it.
-        return False
 
     def _forward(self, notification: Notification, *, is_new: bool) -> None:
         """Announce the runs that this pool has no slots for to other workers."""

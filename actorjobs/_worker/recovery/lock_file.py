@@ -31,7 +31,7 @@ class LockFile:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path = directory / f"{owner}.lock"
         temporary = directory / f"{owner}.new"
-        self._file: BinaryIO | None = platform.create_deletable_file(temporary)
+        self._file = platform.create_deletable_file(temporary)
         _lock(self._file)
         temporary.rename(self.path)  # Renaming after locking means that no process ever sees the file unlocked.
         _held_locks.add(self)
@@ -46,9 +46,7 @@ class LockFile:
         self.close()
 
     def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        self._file.close()
 
 
 _held_locks: WeakSet[LockFile] = WeakSet()
