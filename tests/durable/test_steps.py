@@ -421,6 +421,32 @@ async def test_earlier_attempt_of_the_same_worker_cannot_record_a_step_in_a_tran
             assert await store.journal.save_in(second.fence, entry, tx)
 
 
+async def test_earlier_attempt_can_neither_save_an_entry_nor_reject_a_message(every_url: str) -> None:
+    async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
+        store = client.store
+        first = await taken(store, queue=QUEUE)
+        await end(store, first, aj.Outcome.FAILED)
+        [second] = await take(store, first.owner)
+        entry = Entry("approval", "wait")
+        assert await store.journal.save([(second.fence, entry), (first.fence, entry)]) == [True, False]
+        assert not await store.journal.reject(first.fence, entry, "invalid")
+
+
+async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: str) -> None:
+    async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
+        store = client.store
+        first = await taken(store, queue=QUEUE)
+        entry = Entry("book", "step", "done", seq=1)
+        async with store.engine.begin() as tx:
+            versions = (Entry("book", "step"), entry, entry, entry._replace(seq=2))
+            saved = [await store.journal.save_in(first.fence, version, tx) for version in versions]
+        assert saved == [True, True, True, False]
+        await end(store, first, aj.Outcome.FAILED)
+        [second] = await take(store, first.owner)
+        async with store.engine.begin() as tx:
+            assert not await store.journal.save_in(second.fence, entry, tx)
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_step_can_catch_its_own_rollback(every_url: str) -> None:

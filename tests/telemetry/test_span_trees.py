@@ -16,6 +16,7 @@ from actorjobs._model.run import Envelope
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes
+from tests.store.conformance.support import taken
 from tests.store.databases import Stores
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
@@ -407,6 +408,17 @@ async def test_worker_lost_on_a_retry(traces: Traces, sqlite_url: str, stores: S
         "  process late #3 succeeded/succeeded [creation: send late, previous_attempt: process late #2]",
     ]
     assert {(span.attributes or {}).get("actorjobs.tenant.id") for span in traces.spans} == {"acme"}
+
+
+async def test_lost_attempt_of_an_untraced_run_records_its_own_trace(traces: Traces, sqlite_url: str) -> None:
+    clock = VirtualClock()
+    async with traces.runtime(sqlite_url, mail, clock=clock).client() as client:
+        claim = await taken(client.store, "gone")
+    async with traces.runtime(sqlite_url, mail, clock=clock) as runtime:
+        await clock.settle()
+        [lost] = await runtime.runs.attempts(claim.run_id)
+    [span] = process_spans(traces.spans)
+    assert lost.trace_id == f"{span.context.trace_id:032x}"
 
 
 async def _get_run(traces: Traces, url: str, run_id: str) -> aj.Run:

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, Decision, decide
-from actorjobs._model.poison import LIFETIME_LOSS_CAP, POISON_THRESHOLD, is_reset_by_progress
+from actorjobs._model.poison import LIFETIME_LOSS_CAP, POISON_THRESHOLD, is_new_checkpoint, is_reset_by_progress
 from actorjobs._model.run import Outcome
 from actorjobs._worker.maintenance.rescue import rescue_settlements
 from tests.store.conformance.support import row_to_claim, worker
@@ -74,3 +74,8 @@ def test_loss_is_charged_only_with_evidence(
     claim = row_to_claim("run", owner="dead", attempt=7, lost_attempts=losses, started_attempt=started_attempt)
     [settlement] = rescue_settlements([claim], [worker("dead", **fields)])
     assert settlement.decision.lost_attempts == expected
+
+
+@pytest.mark.parametrize(("text", "is_new"), [(None, False), ('{"b":2,"a":1}', False), ('{"a":1,"b":3}', True)])
+def test_only_a_changed_checkpoint_is_new(text: str | None, is_new: bool) -> None:
+    assert is_new_checkpoint(text, '{"a":1,"b":2}') is is_new

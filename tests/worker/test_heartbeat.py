@@ -138,7 +138,9 @@ async def test_startup_error_is_raised_after_the_thread_has_exited() -> None:
     assert not lease_heartbeat._thread.is_alive()
 
 
-async def test_thread_exits_when_startup_is_canceled(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thread_exits_when_startup_is_canceled(
+    store: Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     threads: list[Thread] = []
     monkeypatch.setattr(Thread, "start", lambda thread: threads.append(thread))
     lease_heartbeat = new_heartbeat(lambda: open_test_store(store.url))
@@ -154,6 +156,8 @@ async def test_thread_exits_when_startup_is_canceled(store: Store, monkeypatch: 
     thread.start()
     await asyncio.to_thread(thread.join, 10.0)
     assert not thread.is_alive()
+    assert lease_heartbeat._monitor._timer.cancelled()
+    assert "failed to shut down" not in caplog.text
 
 
 async def test_unlocked_file_proves_death_but_a_missing_file_does_not() -> None:
@@ -216,7 +220,10 @@ async def test_only_the_lock_file_of_a_dead_worker_is_deleted(store: Store, tmp_
         alive.release()
 
 
-async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
+async def test_follower_detects_a_dead_worker_on_its_host(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # A failed test run may have left the lock file.
     lease = Lease(clock=aj.SystemClock())
     lock_file = lock_directory() / "tests-owner-6.lock"
     lease._rank = 3

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
+from aiormq.abc import DeliveredMessage
+from opentelemetry import context
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import depth
+from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
+from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._runtime.external import recorder
 from tests.brokers.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
-from tests.brokers.pools import notifier_of
+from tests.brokers.pools import notifier_of, wait
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -243,3 +248,76 @@ async def test_backlog_of_published_jobs_is_recorded_ahead_of_the_pool(
     async with broker.runtime(paced, queues={"work": 2}) as worker:
         await until(lambda: notifier_of(worker).stats.external_jobs["recorded"] == 600)
         assert (await worker.runs.count_by_state())[aj.RunState.QUEUED] > 10
+
+
+async def test_message_with_an_id_is_held_as_the_notification_of_its_run(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(depth, "INTERVAL", 3600.0)  # It would rotate the message.
+    async with broker.runtime(queues={"work": 1}) as worker:
+        consumer = notifier_of(worker)._consumers["work"]
+        await broker.publish(None)  # A rejected message must not stay ahead of it.
+        await broker.publish(wait.name, message_id="order-1")
+        await until(lambda: broker.latch.started and consumer.oldest_attempt)
+        assert (consumer.job_messages, consumer.notifications) == (2, 0)
+        broker.latch.is_open.set()
+
+
+async def test_delivery_that_the_driver_dropped_is_requeued(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def drop_first(consumer: QueueConsumer, message: DeliveredMessage) -> None:
+        if next(deliveries):
+            await on_message(consumer, message)
+
+    deliveries = itertools.count()
+    on_message = QueueConsumer._on_message
+    monkeypatch.setattr(QueueConsumer, "_on_message", drop_first)
+    monkeypatch.setattr("actorjobs._brokers.rabbitmq.consumer.TICK_SECONDS", 3600.0)  # Recovery must not need a tick.
+    async with broker.runtime() as worker:
+        await until(lambda: notifier_of(worker)._consumers["work"]._consumer_tag)
+        for text in ("dropped", "delivered"):
+            await broker.publish(ECHO, {"text": text})
+        assert {run.result for run in await wait_until_finished(worker, 2)} == {"dropped", "delivered"}
+
+
+async def test_middleware_is_instrumented_and_its_error_is_logged(
+    broker: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+        raise LookupError("suppressed" if context.get_value("suppress_instrumentation") else "instrumented")
+
+    async with broker.runtime(dispatch_middleware=[fail]):
+        await broker.publish(ECHO, {"text": "a"})
+        await until(lambda: "moved a message" in caplog.text)
+    assert "LookupError: instrumented" in caplog.text
+
+
+async def test_rejection_at_startup_waits_for_the_publishing_connection(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect_and_reject(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+        await connect(notifier_of(worker))
+        raise aj.InvalidOption("The job is not allowed.")
+
+    connect = RabbitNotifier.open
+    monkeypatch.setattr(RabbitNotifier, "open", lambda _notifier: asyncio.sleep(0))
+    monkeypatch.setattr(recorder, "MAX_TRIES", 1)
+    async with broker.runtime(dispatch_middleware=[connect_and_reject]) as worker:
+        await broker.publish(ECHO, {"text": "a"})
+        assert "not allowed" in await broker.take_reason()
+
+
+async def test_shutdown_cancels_a_hung_rejection_and_keeps_the_message(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(*_args: object) -> asyncio.Future[None]:
+        confirmations.append(asyncio.Future())
+        return confirmations[-1]
+
+    confirmations: list[asyncio.Future[None]] = []
+    monkeypatch.setattr("actorjobs._brokers.rabbitmq.notifier.RELEASE_TIMEOUT", 0)
+    async with broker.runtime() as worker:
+        monkeypatch.setattr(notifier_of(worker)._intake._publisher, "publish", hang)
+        await broker.publish(None, b"invalid")
+        await until(lambda: confirmations)
+    await until(confirmations[0].cancelled)
+    assert (await broker.take(broker.work)).body == b"invalid"

@@ -352,6 +352,11 @@ class Settling(StoreFixtures):
         assert await store.runs.get(claim.run_id) == before
         assert len(await store.runs.attempts(claim.run_id)) == 1
 
+    async def test_first_success_can_be_repeated_without_an_attempt_row(self, store: Store) -> None:
+        settlement = ending(await taken(store))
+        for _ in range(2):
+            assert list(await settle(store, settlement)) == [RunState.SUCCEEDED]
+
     async def test_settlement_can_be_repeated_during_next_attempt(self, store: Store) -> None:
         claim = await taken(store, queue=QUEUE)
         settlement = ending(claim, Outcome.FAILED)

@@ -11,7 +11,7 @@ from actorjobs._store import Store
 from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._worker.recovery.detector import FailureDetector, has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import LockFile
+from actorjobs._worker.recovery.lock_file import LockFile, new_worker
 from tests.store.conformance.support import taken, worker
 
 
@@ -84,3 +84,16 @@ async def test_burst_worker_waits_only_for_silent_workers_with_its_runs(lease: L
     assert not await has_silent_workers(store, seen, ["another queue"])
     await store.workers.heartbeat("peer")
     assert not await has_silent_workers(store, seen, [queue])
+
+
+async def test_lock_file_of_a_dead_worker_stays_until_its_process_exits(
+    detector: FailureDetector, store: Store
+) -> None:
+    lock = LockFile("peer")
+    await store.workers.register(new_worker(lock.path))
+    await store.workers.declare_dead(await store.workers.list(["peer"]))
+    await detector.check()
+    assert lock.path.exists()
+    lock.close()
+    await detector.check()
+    assert not lock.path.exists()

@@ -12,6 +12,7 @@ import pytest
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
+from tests.store.conformance.support import end, taken
 from tests.support.fleet import Fleet, Host
 
 HOUR = 3600
@@ -154,6 +155,25 @@ async def test_revoked_lease_starts_no_prefetched_run(fleet: Fleet, monkeypatch:
     await fleet.client.store.workers.declare_dead(await fleet.client.store.workers.list())
     await fleet.clock.settle()
     assert [call.ended_at for call in calls] == [fleet.clock.monotonic()]
+
+
+async def test_handler_is_canceled_when_its_claim_is_gone(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A poll finds nothing to reconcile if the store has no running run.
+    monkeypatch.setattr("actorjobs._worker.maintenance.task.Maintenance.may_have_work", lambda _self, _name: False)
+    await fleet.client.dispatch(work.envelope())
+    holder = await fleet.start()
+    [claim] = await fleet.client.store.attempts.running(str(holder.lease.owner))
+    await end(fleet.client.store, claim)
+    await fleet.clock.advance(6)
+    assert calls[0].ended_at <= fleet.clock.monotonic()
+
+
+async def test_idle_worker_releases_an_orphaned_claim(fleet: Fleet) -> None:
+    holder = await fleet.start()
+    claim = await taken(fleet.client.store, str(holder.lease.owner))
+    for _ in range(2):
+        await fleet.clock.advance(11)
+    assert (await fleet.client.runs.get(claim.run_id)).state == "queued"
 
 
 async def test_brief_outage_cancels_nothing_and_delays_the_settlement(fleet: Fleet) -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
+import re
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -10,8 +13,9 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.lease import LockState, Phase
 from actorjobs._store import Store
+from actorjobs._worker.recovery.heartbeat import VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import lock_directory, read_lock
+from actorjobs._worker.recovery.lock_file import LockFile, lock_directory, new_owner_id, read_lock
 from tests.store.conformance.support import worker
 
 
@@ -85,3 +89,38 @@ async def test_failed_registration_leaves_no_lock_file(
     lease = Lease(clock=clock)
     await lease.renew(store)
     assert (lease.owner, list(lock_directory().iterdir())) == (None, [])
+
+
+@pytest.mark.parametrize("was_paused", [False, True])
+async def test_only_a_paused_process_gets_time_to_renew(lease: Lease, clock: aj.VirtualClock, was_paused: bool) -> None:
+    for _ in range(26):
+        await clock.advance(0.5)
+        if not was_paused:
+            lease.record_activity()
+    assert (lease.check() < Phase.CANCELING) is was_paused
+
+
+@pytest.mark.parametrize(("host", "prefix"), [("web-1/a.example.com", "web-1a"), ("", "host")])
+def test_owner_id_names_the_host_and_process(monkeypatch: pytest.MonkeyPatch, host: str, prefix: str) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    assert re.fullmatch(f"{prefix}-{os.getpid()}-[0-9a-f]{{12}}", new_owner_id())
+
+
+async def test_virtual_heartbeat_beats_from_its_start_until_it_stops(
+    lease: Lease, store: Store, clock: aj.VirtualClock
+) -> None:
+    await clock.advance(1)
+    younger = Lease(clock=clock)
+    heartbeat = VirtualHeartbeat(younger, store, clock)
+    await heartbeat.start()
+    assert not younger.is_leader
+    await heartbeat.stop()
+    await clock.advance(5)
+    assert [info.id for info in await store.workers.list()] == [lease.owner]
+
+
+def test_lock_file_recreates_a_deleted_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "deleted"))
+    lock = LockFile("owner")
+    assert lock.path.exists()
+    lock.release()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
@@ -13,6 +16,7 @@ import actorjobs as aj
 from actorjobs._model.lease import LockState
 from actorjobs._model.run import new_id
 from actorjobs._store import Store, open_store
+from actorjobs._store.engine.workers import Workers
 from actorjobs._support.lease import LeaseTiming
 from actorjobs._tasks import run_in_new_loop
 from actorjobs._worker.recovery import heartbeat, loop_monitor
@@ -46,6 +50,7 @@ async def beating(
         yield lease
     finally:
         await thread.stop()
+    assert not thread._thread.is_alive()
 
 
 def block_until(check: Callable[[], object]) -> None:
@@ -110,3 +115,81 @@ async def test_stuck_loop_names_its_run_and_surrenders_until_it_recovers(
         assert exits == (["subprocesses", heartbeat.EXIT_STUCK] if is_dedicated else [])
         await until(lambda: lease.claiming_owner)
         assert [worker.blocking_run_id for worker in await store.workers.list()] == [None]
+
+
+async def test_hung_main_store_gets_one_heartbeat_which_is_canceled_at_shutdown(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(*_args: Any, **_status: Any) -> asyncio.Future[int]:
+        writes.append(asyncio.Future())
+        return writes[-1]
+
+    writes: list[asyncio.Future[int]] = []
+    monkeypatch.setattr(LeaseTiming, "retry_delay", 0.01)
+    monkeypatch.setattr(store.workers, "heartbeat", hang)
+    async with beating(store, clock, shared=store) as lease:
+        await clock.advance(5)
+        await until(lambda: lease.age == 0)
+    [write] = writes
+    await until(write.cancelled)
+
+
+async def test_late_error_from_the_main_store_is_not_logged(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail_late(*_args: Any, **_status: Any) -> int:
+        await has_started.wait()
+        raise aj.StoreUnavailable("The connection was lost.")
+
+    has_started = asyncio.Event()
+    monkeypatch.setattr(LeaseTiming, "retry_delay", 0.01)
+    monkeypatch.setattr(store.workers, "heartbeat", fail_late)
+    async with beating(store, clock, shared=store) as lease:
+        has_started.set()
+        await clock.advance(5)
+        await until(lambda: lease.age == 0)
+    gc.collect()
+    assert "never retrieved" not in caplog.text
+
+
+async def test_failed_registration_fails_the_start(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def deny(*_args: Any) -> None:
+        raise aj.StorePermissionDenied("access denied")
+
+    monkeypatch.setattr(Workers, "register", deny)
+    with pytest.raises(aj.StorePermissionDenied):
+        await heartbeat.VirtualHeartbeat(Lease(clock=clock), store, clock).start()
+    with pytest.raises(aj.StorePermissionDenied):
+        async with beating(store, clock):
+            pass
+
+
+async def test_blocked_loop_is_not_mistaken_for_a_paused_process(store: Store, clock: aj.VirtualClock) -> None:
+    async with beating(store, clock) as lease:
+        clock._elapsed += 1
+        block_until(lambda: lease._active_at == clock.monotonic())
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_thread_closes_its_store_when_it_is_not_needed(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch, is_shared: bool
+) -> None:
+    async def record_close(closing: Store) -> None:
+        closed.append(closing)
+        await close(closing)
+
+    closed: list[Store] = []
+    close = Store.close
+    monkeypatch.setattr(Store, "close", record_close)
+    monkeypatch.setattr(LeaseTiming, "retry_delay", TIMEOUT_SECONDS)
+    async with beating(store, clock, shared=store if is_shared else None):
+        assert bool(closed) is is_shared
+    assert closed
+    assert store not in closed
+
+
+async def test_thread_does_not_keep_the_process_alive(store: Store, clock: aj.VirtualClock) -> None:
+    async with beating(store, clock):
+        assert {thread.daemon for thread in threading.enumerate() if thread.name == "actorjobs-heartbeat"} == {True}
