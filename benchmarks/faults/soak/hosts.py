@@ -51,9 +51,6 @@ class Activity:
         self.events += events
         self._latest |= {event.pid: event for event in events if event.attempt}
 
-    def has_worked(self, pid: int) -> bool:
-        return pid in self._latest
-
     def is_busy(self, pid: int | None) -> bool:
         """Return whether a handler in this process has just reported that it is running."""
         event = self._latest.get(pid or 0)
@@ -84,6 +81,10 @@ class Host:
     def unexpected_exits(self) -> set[int]:
         words = self._read_words()
         return {int(pid) for word, pid in zip(words[::2], words[1::2], strict=True) if word == "exited"} - self.stopped
+
+    def has_started(self, pid: int) -> bool:
+        """Check this host's own log, because another host may have had the same PID."""
+        return f" {pid} actorjobs.worker: Worker started".encode() in self.pid_file.with_suffix(".log").read_bytes()
 
     def send_signal(self, pid: int, number: signal.Signals) -> None:
         if number in (signal.SIGTERM, signal.SIGKILL):

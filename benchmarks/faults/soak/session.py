@@ -84,10 +84,9 @@ class Session:
                 break
         if not self.errors:
             await self._drain(skip_delays=True)
-        self.activity.refresh()
         for host in self.hosts:
             # A new worker exits if the database is down, and is started again.
-            crashed = filter(self.activity.has_worked, host.unexpected_exits)
+            crashed = filter(host.has_started, host.unexpected_exits)
             self.errors += [f"Worker {pid} on {host.name} exited unexpectedly." for pid in crashed]
 
     async def _run_round(self, faults: int) -> None:
