@@ -17,7 +17,7 @@ from typing import Any, Literal
 from pydantic import Field, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from actorjobs._support.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
+from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs._support.url_source import RenewableUrl, UrlSource
 from actorjobs.errors import InvalidOption

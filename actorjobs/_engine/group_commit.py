@@ -24,12 +24,12 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
+from actorjobs._model.lease import DEFAULT_LEASE, LeaseTiming
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
 from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.sql.database import LockTimeout, RowLocked
-from actorjobs._support.lease import DEFAULT_LEASE, LeaseTiming
 from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRejected
 

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from actorjobs._jobs import Rule
 from actorjobs._model.claims import NextAttempt
+from actorjobs._model.lease import DEFAULT_LEASE
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState
-from actorjobs._support.lease import DEFAULT_LEASE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,12 +13,11 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from actorjobs._model.lease import Phase, phase
+from actorjobs._model.lease import LeaseTiming, Phase, phase
 from actorjobs._store import Store, open_store
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._support.clock import VirtualClock
-from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.recovery import lock_file
 from actorjobs._worker.recovery.detector import FailureDetector

@@ -18,6 +18,7 @@ from sqlalchemy import text
 import actorjobs as aj
 from actorjobs._brokers import notifier
 from actorjobs._model.claims import ClaimRequest
+from actorjobs._model.lease import LeaseTiming
 from actorjobs._store import Store
 from actorjobs._store.backends.postgres import dialect as postgres_dialect
 from actorjobs._store.queues import state as queue_store
@@ -25,7 +26,6 @@ from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
 from actorjobs._store.sql import pooled
 from actorjobs._support.clock import VirtualClock
-from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker.worker import Worker
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
@@ -304,7 +304,7 @@ async def test_blocked_loop_renews_its_lease_on_another_connection(
     async with new_runtime(any_url) as runtime:
         lease = get_worker(runtime).lease
         renewed = threading.Semaphore(0)
-        monkeypatch.setattr(lease, "record_renewal", lambda _sent_at: renewed.release())
+        monkeypatch.setattr(lease, "_extend", lambda _sent_at: renewed.release())
         deadline = time.monotonic() + TIMEOUT_SECONDS
         assert all(renewed.acquire(timeout=deadline - time.monotonic()) for _ in range(3))
 

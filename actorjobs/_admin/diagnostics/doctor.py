@@ -31,11 +31,10 @@ from actorjobs._brokers.notifier import POLICY_ADVICE, POLICY_COMPONENT, Notifie
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
-from actorjobs._model.lease import LockState
+from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo, WorkerInfo, WorkerMetadata, active_metadata
-from actorjobs._support.lease import LeaseTiming
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.maintenance.retention import expire

@@ -8,13 +8,13 @@ from functools import cache
 
 from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null, or_, select, update
 
+from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import WorkerInfo, WorkerMetadata
 from actorjobs._store.schema.columns import MICROSECOND
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
 from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
-from actorjobs._support.lease import DEFAULT_LEASE, MAX_LEASE
 
 _LOCK_INFO_KEY = "locked name"
 MAX_LEADERS = 3

@@ -13,13 +13,13 @@ from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement, release_claim
+from actorjobs._model.lease import LeaseTiming
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.poison import is_charged, is_reset_by_progress
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._support.lease import LeaseTiming
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease

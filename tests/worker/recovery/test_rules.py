@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actorjobs._model.lease import LockState, Phase, Verdict, phase, verdict
-from actorjobs._support.lease import MAX_LEASE, MIN_LEASE, LeaseTiming
+from actorjobs._model.lease import MAX_LEASE, MIN_LEASE, LeaseTiming, LockState, Phase, Verdict, phase, verdict
 
 
 @pytest.mark.parametrize(("age", "expected"), [(8, Phase.HOLDING), (10, Phase.CANCELING), (14, Phase.SURRENDERED)])
