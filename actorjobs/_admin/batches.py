@@ -450,6 +450,8 @@ class _PriorDispatches:
         """The loaded runs that no envelope of this attempt has matched yet."""
         self._cursor: str | None = None
         self._is_fully_loaded = self._is_new_batch
+        # With a single writer, the claim has already waited, and the handler may hold the write lock.
+        self._has_waited = self._store.has_one_writer
 
     async def match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         """Return each envelope's earlier run, or else the envelope to dispatch."""
@@ -519,6 +521,9 @@ class _PriorDispatches:
 
     async def _load_through(self, index: int) -> bool:
         while index >= len(self._unmatched) and not self._is_fully_loaded:
+            if not self._has_waited:
+                await self._store.batches.wait_for_dispatches(self._batch.id)
+                self._has_waited = True
             if self._cursor is None and self._enter is not None:  # Pre-existing runs added to the batch come first.
                 adopted = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(self._batch.id))
                 self._unmatched += [run for run in adopted if isinstance(run, Run)]

@@ -391,6 +391,9 @@ class Pool:
         started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
+            if self._owner() != claim.owner:  # The process may have been paused since the claim.
+                self._release(claim)
+                return
             if (stale := self._executor.find_stale_thread(claim)) is not None:
                 # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
                 stale.cancel(CancelReason.LOST)

@@ -456,6 +456,8 @@ class Envelope(BaseModel):
         retention: The time to keep the finished run, or `None` to use the settings.
         parent: The ID of the run whose handler built this envelope.
         batch: The batch that the run joins.
+        added_by: The run ID and attempt number of the handler that adds this run to
+            its batch. The dispatch is rejected once that run has a later attempt.
         after: The dependencies that must succeed before the run starts.
         replay_of: The ID of the run that this run replays.
         replay_if: A precondition for a replay. The replay is rejected unless the
@@ -503,6 +505,7 @@ class Envelope(BaseModel):
     retention: float | None = None
     parent: str | None = None
     batch: str | None = None
+    added_by: tuple[str, int] | None = None
     after: tuple[After, ...] = ()
     replay_of: str | None = None
     replay_if: RunState | None = None

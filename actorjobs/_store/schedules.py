@@ -53,7 +53,7 @@ blocks other writers in the meantime.
 """
 
 _ACTIVE: Final = tuple(state.value for state in RunState if state not in TERMINAL)
-_PER_RUN_FIELDS: Final = {"id", "traceparent", "baggage", "parent"}
+_PER_RUN_FIELDS: Final = {"id", "added_by", "traceparent", "baggage", "parent"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -77,9 +77,9 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
     lease = Lease(
         clock=services.clock,
         seconds=options.lease,
-        on_revoked=lambda owner: loop.call_soon_threadsafe(cancel_revoked, pools, executor, owner),
+        on_revoked=lambda owner: loop.call_soon_threadsafe(cancel_revoked, executor, owner),
     )
-    pools: list[Pool] = _build_pools(services, executor, lease, options)
+    pools = _build_pools(services, executor, lease, options)
     maintenance = Maintenance(services, lease)
 
     def collect_errors() -> dict[str, str]:

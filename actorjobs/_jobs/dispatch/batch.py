@@ -225,7 +225,9 @@ class Batch:
 
     def _adopt(self, envelope: Envelope) -> Envelope:
         tenant = self._tenants.get(envelope.tenant, envelope.tenant)
-        return envelope.model_copy(update={"batch": self.id, "tenant": tenant})
+        handler = running_handler.get()
+        added_by = None if handler is None else (handler.context.run_id, handler.context.attempt)
+        return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
         """Add several runs to the batch atomically.

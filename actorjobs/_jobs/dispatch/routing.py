@@ -33,6 +33,7 @@ class ParentRun(Protocol):
     run_id: str
     tenant: str | None
     traceparent: str | None
+    attempt: int
 
 
 class RunningHandler(Protocol):

@@ -155,6 +155,15 @@ class BatchStore(Repository):
             connection.execute(update(batches).where(*is_open, is_not_dispatched).values({calls: new}))
 
     @writes
+    def wait_for_dispatches(self, connection: Connection, batch_id: str) -> None:
+        """Wait for the transactions that are adding runs to a batch.
+
+        A new attempt then sees every run that earlier attempts will ever add, because
+        their later dispatches are rejected.
+        """
+        connection.execute(select(batches.c.id).where(batches.c.id == batch_id).with_for_update())
+
+    @writes
     def seal(self, connection: Connection, batch_id: str) -> None:
         """Seal a batch so that it can finish. Do nothing if it is already sealed."""
         conditions = (

@@ -44,7 +44,8 @@ def check_dependencies(
     """Return an error, by position, for each envelope that cannot be accepted.
 
     An envelope is rejected if a dependency is missing or would create a cycle, if its
-    batch is closed, or if its `replay_if` condition no longer holds.
+    batch is closed, if it comes from a stale attempt, or if its `replay_if` condition no
+    longer holds.
     """
     batch_ids = {parse_batch_id(envelope.batch) for envelope in envelopes if envelope.batch is not None}
     closed = check_batches_open(context, connection, batch_ids) if batch_ids else {}
@@ -66,8 +67,12 @@ def check_dependencies(
     errors: dict[int, ActorJobsError] = {}
     cycle = _find_cycle(envelopes)
     stale = _find_stale_replays(connection, envelopes)
+    stale_attempts = _find_stale_attempts(connection, envelopes)
     for index, envelope in enumerate(envelopes):
-        if index in stale:
+        if envelope.added_by in stale_attempts:
+            message = f"Cannot add runs to batch {envelope.batch}, because a later attempt has taken over this run."
+            errors[index] = RunStateConflict(message)
+        elif index in stale:
             errors[index] = RunStateConflict(f"Run {envelope.replay_of} was retried or replayed in the meantime.")
         elif cyclic := [
             after.id for after in envelope.after if after.id in dependents_by_batch.get(envelope.batch or "", ())
@@ -101,6 +106,18 @@ def check_dependencies(
                 )
                 errors[index] = InvalidOption(message)
     return errors
+
+
+def _find_stale_attempts(connection: Connection, envelopes: Sequence[Envelope]) -> set[tuple[str, int]]:
+    """Return the values of `added_by` whose runs have a later attempt.
+
+    The batches must be share-locked already. See `BatchStore.wait_for_dispatches`.
+    """
+    attempts = {envelope.added_by for envelope in envelopes if envelope.added_by is not None}
+    ids = [run_id for run_id, _ in attempts if is_run_id(run_id)]
+    rows = connection.execute(select(runs.c.id, runs.c.attempt).where(among(runs.c.id, ids))) if ids else ()
+    latest = {row.id: row.attempt for row in rows}
+    return {(run_id, number) for run_id, number in attempts if latest.get(run_id, 0) > number}
 
 
 def _find_stale_replays(connection: Connection, envelopes: Sequence[Envelope]) -> set[int]:

@@ -36,11 +36,9 @@ def guard_task(lease: Lease, pools: Sequence[Pool], executor: Executor) -> Maint
     return MaintenanceTask(name="lease guard", interval=lease.timing.check_interval, run=run, virtual_interval=0)
 
 
-def cancel_revoked(pools: Sequence[Pool], executor: Executor, owner: str) -> None:
-    """Stop the work that was claimed under a revoked lease."""
+def cancel_revoked(executor: Executor, owner: str) -> None:
+    """Cancel the attempts that were claimed under a revoked lease."""
     logger.error("Worker %s was declared dead, and continues under a new ID. %s", owner, _CANCELING)
-    for pool in pools:
-        pool.release_unstarted()
     for attempt in list(executor.running.values()):
         if attempt.claim.owner == owner:
             attempt.cancel(CancelReason.LOST)

@@ -9,11 +9,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
+from sqlalchemy import text
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import end, taken
 from tests.support.fleet import Fleet, Host
+from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
 HOUR = 3600
 
@@ -222,3 +224,60 @@ async def test_month_passes_in_a_few_heartbeats_and_loses_no_lease(
             (False, clock.now())
         ] * 2
     assert len(heartbeats) == 2
+
+
+async def test_stale_lease_starts_no_prefetched_run(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._engine.fetcher.INITIAL_AVERAGE_SECONDS", 0.0)
+    monkeypatch.setattr("actorjobs._engine.pool.PREFETCH_SECONDS", HOUR)
+    await fleet.client.dispatch_many([work.envelope(1), work.envelope(1)])
+    holder = await fleet.start(queues={"default": 1})
+    holder.freeze()
+    await fleet.clock.advance(20)
+    holder.thaw()
+    await fleet.clock.settle()
+    assert len(calls) == 1
+
+
+async def test_delayed_dispatch_of_a_stale_attempt_does_not_join_its_batch(every_url: str) -> None:
+    @aj.job("fleet:fill")
+    async def fill(ctx: aj.JobContext[Host]) -> None:
+        async with ctx.app.runtime.batch("members") as batch:
+            if ctx.attempt == 1:
+                ctx.app.freeze()  # This holds the insert back.
+            await batch.dispatch(work)
+
+    async with Fleet(every_url, fill, work) as fleet:
+        await fleet.client.dispatch(fill)
+        stale = await fleet.start()
+        await fleet.client.store.workers.declare_dead(await fleet.client.store.workers.list())
+        await fleet.start()
+        stale.thaw()
+        await fleet.clock.settle()
+        assert len(await fleet.client.runs.list(job="fleet:work")) == 1
+
+
+async def test_resumed_batch_waits_for_an_uncommitted_dispatch(postgres_url: str) -> None:
+    @aj.job("fleet:member")
+    async def member() -> None: ...
+
+    @aj.job("fleet:refill", retry=aj.Retry(10, backoff=aj.Fixed(0)))
+    async def refill(ctx: aj.JobContext) -> None:
+        async with runtime.batch("members") as batch:
+            if ctx.attempt == 1:
+                await runtime.store.dispatches.insert_all([batch._adopt(member.envelope())], tx)
+                raise ConnectionError
+            await batch.dispatch(member)
+
+    async def is_blocked() -> bool:
+        blocked = (
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+        async with runtime.store.engine.connect() as connection:
+            return bool(await connection.scalar(text(blocked)))
+
+    async with aj.Runtime(store=postgres_url, jobs=[member, refill]) as runtime:
+        async with runtime.store.engine.begin() as tx:
+            handle = await refill.dispatch()
+            await becomes(is_blocked)
+        await handle.result(TIMEOUT_SECONDS)
+        assert len(await runtime.runs.list(job="fleet:member")) == 1
