@@ -164,7 +164,7 @@ async def test_all_features_work_without_storing_plaintext(runtime: aj.Runtime, 
 
 async def test_job_can_opt_out_of_encryption(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await runtime.runs.send(public.key("today"), "forecast", "rain")
-    run = await public.options(idempotency_key="today").dispatch("weather")
+    run = await public.options(idempotency_key="today", delay=0.5).dispatch("weather")
     await runtime.runs.send(run.id, "forecast", "sun")
     await clock.advance(seconds=1)
     assert (await run.result(), await keys_used(runtime)) == ("weather", set())

@@ -235,7 +235,8 @@ async def test_leftover_task_cannot_use_a_later_context(make_runtime: MakeRuntim
     async with make_runtime(jobs.leave_task, jobs.collect_task, jobs.echo) as runtime:
         await (await jobs.leave_task.dispatch(str(tmp_path / "errors"))).result(timeout=60)
         handle = await jobs.collect_task.dispatch(str(tmp_path / "errors"))
-        assert await handle.result(timeout=60) == "ContextMissing ContextMissing ContextMissing"
+        # The dispatcher expires with the handler, and a child process has no other.
+        assert await handle.result(timeout=60) == "ContextMissing ContextMissing NoRuntime"
         assert (await handle.run()).progress is None
         assert sum((await runtime.runs.count_by_state()).values()) == 2
 
