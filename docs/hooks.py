@@ -25,6 +25,7 @@ PUBLISHED = (
     "actorjobs/web/static/icon.svg",
     "docs/reference/asyncapi.yaml",
     "examples/nodejs/*.*",
+    "examples/nodejs/clients/*.js",
     "examples/documents/*.py",
     "examples/support_agent/*.py",
     "compose.yaml",
