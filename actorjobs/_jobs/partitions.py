@@ -49,12 +49,6 @@ MAX_PARTITION_KEY_LENGTH: Final = 500
 """The width of the `partition_key` column, in characters."""
 MAX_CACHE_SIZE: Final = 100_000
 NO_RULE: Final = Rule()
-RESUMED: Final = "\x01"
-"""The suffix that marks the partition key of a resumed run.
-
-Resuming after a sleep does not count as a start, so rate limits do not apply. The
-suffix replaces the limit keys that have only a rate limit.
-"""
 CHUNK: Final = "*"
 """The prefix of the part that is the same for all runs that may share a call.
 
@@ -84,7 +78,7 @@ class _KeySpec:
 @lru_cache(65536)
 def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
     """Return the limit keys in a partition key."""
-    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if not key.startswith((RESUMED, ORDERED, CHUNK)))
+    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if not key.startswith((ORDERED, CHUNK)))
 
 
 def _parse_chunk_name(partition_key: str) -> str:
@@ -365,12 +359,11 @@ class Partitions:
             return envelope
         return envelope.model_copy(update={"partition_key": partition_key})
 
-    def compute_key(self, run: Envelope, *, strict: bool = True, resumed: bool = False) -> str:
+    def compute_key(self, run: Envelope, *, strict: bool = True) -> str:
         """Compute the partition key of a due run.
 
         Only the envelope fields that affect limits are read. If a `by=` function fails,
-        this method raises when `strict` is true and uses `UNKNOWN` otherwise. If
-        `resumed` is true, keys that have only a rate limit are replaced with `RESUMED`.
+        this method raises when `strict` is true and uses `UNKNOWN` otherwise.
 
         Returns:
             The partition key.
@@ -391,8 +384,6 @@ class Partitions:
             keys.append(self._format_chunk_key(run, strict))
         if order_key is not None:
             keys.insert(keys.index(order_key) + 1, ORDERED)
-        if resumed:
-            keys = [*(key for key in keys if not self._is_rate_only(key)), RESUMED]
         partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
         if len(partition_key) > MAX_PARTITION_KEY_LENGTH - len(PARKED):
             short = (
@@ -400,13 +391,6 @@ class Partitions:
             )
             partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *short])
         return partition_key
-
-    def _is_rate_only(self, key: str) -> bool:
-        name = (
-            key if key in self.declared else limit_name(key)
-        )  # A declared name can contain "=", as in `job=mail:send`.
-        rule = override_rule(self.declared.get(name, NO_RULE), self.settings.get(name))
-        return rule.rate is not None and rule.concurrency is None and rule.breaker is None and not rule.is_paused
 
     def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         """Return `True` if a partition key matches the current limits and fairness."""
@@ -421,8 +405,6 @@ class Partitions:
     def _matches_limits(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         keys = [key.name if key.by is None else f"{key.name}=" for key in self._declared_keys(job, queue)]
         keys += self._dynamic_keys(job, queue, tenant)
-        if partition_key.endswith(RESUMED):
-            keys = [key for key in keys if not self._is_rate_only(key)]
         has_fairness_key = partition_key.partition(SEPARATOR)[0][1:2] == "="
         if has_fairness_key != self.is_fair(queue):
             return False

@@ -11,10 +11,12 @@ from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, Field
-from sqlalchemy import text
+from sqlalchemy import text, update
 
 import actorjobs as aj
 from actorjobs._model.journal import Entry
+from actorjobs._runtime.runtime import get_store
+from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness
 from tests.durable.effects import (
     DAY,
@@ -639,25 +641,20 @@ async def test_reschedule_ends_a_sleep(every_url: str) -> None:
         assert (await handle.run()).result == "awake"
 
 
-@pytest.mark.slow
-async def test_resuming_does_not_count_against_a_rate_limit(every_url: str) -> None:
-    limits = [
-        aj.Rate(1, per=3600, key="starts"),
-        aj.Rate(2, per=3600),
-        aj.Rate(1, per=3600, key="customer", by="n"),
-        aj.Concurrency(1, key="api"),
-    ]
+@pytest.mark.parametrize("partition_key", ["", "4\x1f\x01"], ids=["current", "exempted by an earlier release"])
+async def test_rate_limit_applies_after_a_sleep(every_url: str, partition_key: str) -> None:
+    async def handler(ctx: aj.DurableContext, seconds: int) -> None:
+        await ctx.sleep("pause", seconds)
 
-    async def handler(ctx: aj.DurableContext, n: int) -> None:
-        for _ in range(3):
-            await ctx.sleep("pause", 60)
-
-    job = define(handler, limits=limits)
+    job = define(handler, limits=aj.Rate(1, per=10))
     async with JobHarness(job, store=every_url) as harness:
-        handles = [await job.dispatch(n) for n in range(2)]
-        await harness.advance(minutes=10)
-        assert [(await handle.run()).state for handle in handles] == ["succeeded", "queued"]
-        await harness.advance(minutes=61)
+        handles = [await job.dispatch(seconds) for seconds in (40, 30)]
+        await harness.advance(seconds=20)
+        move = update(runs).where(runs.c.id.in_([handle.id for handle in handles])).values(partition_key=partition_key)
+        await get_store(harness.runtime)._context.database.write(lambda connection: connection.execute(move))
+        await harness.advance(seconds=25)
+        assert [(await handle.run()).state for handle in handles].count(aj.RunState.SUCCEEDED) == 1
+        await harness.advance(seconds=10)
         assert [(await handle.run()).state for handle in handles] == ["succeeded", "succeeded"]
 
 

@@ -194,14 +194,14 @@ class PartitionClaimer:
         assignments: list[tuple[str, str]] = []
         # Runs of the same kind share a partition key, unless their limits depend on the payload.
         keys_by_kind: dict[Any, str] = {}
-        for run_id, job, version, tenant, priority, payload, is_resumed in rows:
-            kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority, is_resumed)
+        for run_id, job, version, tenant, priority, payload in rows:
+            kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority)
             if kind not in keys_by_kind:
                 # Decrypted here rather than on fetch, because most payloads are never read.
                 plaintext = self._context.cipher.decrypt(run_id, payload)
                 run = partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
                 with suppress_instrumentation(suppress=False):  # `by=` may call application code.
-                    keys_by_kind[kind] = partitions.compute_key(run, strict=False, resumed=bool(is_resumed))
+                    keys_by_kind[kind] = partitions.compute_key(run, strict=False)
             assignments.append((keys_by_kind[kind], run_id))
         assignments.sort()
         for partition_key, group in groupby(assignments, key=lambda assignment: assignment[0]):

@@ -18,7 +18,7 @@ from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import EPOCH, read_id
-from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL, OrderRank
+from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRank
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
 from actorjobs._store.sql.syntax import statement
@@ -158,7 +158,7 @@ WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
             self._text(f"""
-SELECT id, job, version, tenant, priority, payload, state <> 'retrying' AND {HAS_STEPS_SQL} AS is_resumed FROM {due}
+SELECT id, job, version, tenant, priority, payload FROM {due}
 WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
   AND {self._in_list("job", "jobs")}
