@@ -380,7 +380,7 @@ class Batches:
         async with self._runs._hold_batch(batch_id):
             await self._store.dependencies.resume(batch_id)
             with suppress_entries():
-                for child_id in await self._store.batches.list_unfinished_children(batch_id):
+                for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
                     await self.retry(child_id, reason=reason, by=by)
                 for group_id in (batch_id, *callback_batch_ids(batch_id)):
                     await self._runs.retry_many(batch=group_id, reason=reason, by=by)

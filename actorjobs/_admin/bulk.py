@@ -19,7 +19,7 @@ from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._support.validation import check_integer, check_number
-from actorjobs.errors import InvalidOption, PolicyDenied
+from actorjobs.errors import InvalidOption, PolicyDenied, ValueRejected
 
 GROUP_SIZE = 200
 """The maximum number of runs per transaction."""
@@ -93,6 +93,8 @@ class Plan:
     dry_run: bool = False
     limit: int | None = None
     on_progress: OnProgress | None = None
+    apply_in_order: BulkAction | None = None
+    """The action for runs with an `Ordered` key, which then go first, sorted by position."""
 
 
 def build_plan(
@@ -240,28 +242,51 @@ class Bulk:
     async def _process_all(
         self, action: Action, plan: Plan, apply: BulkAction, last_id: str, tally: _Tally
     ) -> BulkResult:
-        cursor = None
         started = self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
-        while True:
+
+        async def process(group: Sequence[Run], function: BulkAction) -> None:
+            tally.matched += len(group)
+            await self._process_group(action, plan, function, group, tally)
+            if plan.on_progress is not None:
+                plan.on_progress(tally.matched, max(total, tally.matched))
+
+        omit_large = not self._guard.is_enabled  # Only a policy reads the contents.
+        ordered = await self._list_ordered(plan)
+        size = _group_size(plan, 0)
+        for start in range(0, len(ordered), size):
+            group_started = self._clock.monotonic()
+            found = await self._store.runs.get_each(ordered[start : start + size], omit_large=omit_large)
+            group = [run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())]
+            await process(group, plan.apply_in_order or apply)
+            if start + size < len(ordered):
+                await self._throttle(plan, tally.matched, started, group_started)
+        processed = set(ordered)
+        cursor = None
+        while tally.matched != plan.limit:
             group_started = self._clock.monotonic()
             page = await self._store.runs.list(
                 plan.where,
                 limit=_group_size(plan, tally.matched),
                 cursor=cursor,
                 oldest_first=True,
-                omit_large=not self._guard.is_enabled,  # Only a policy reads the contents.
+                omit_large=omit_large,
             )
-            group = [run for run in page if run.id <= last_id]
-            tally.matched += len(group)
-            await self._process_group(action, plan, apply, group, tally)
-            if plan.on_progress is not None:
-                plan.on_progress(tally.matched, max(total, tally.matched))
+            await process([run for run in page if run.id <= last_id and run.id not in processed], apply)
             cursor = page.cursor
             if cursor is None or cursor > last_id or tally.matched == plan.limit:
                 break
             await self._throttle(plan, tally.matched, started, group_started)
         return tally.result()
+
+    async def _list_ordered(self, plan: Plan) -> Sequence[str]:
+        """List the runs for `apply_in_order`. IDs do not give the order of replays or delayed runs."""
+        if plan.apply_in_order is None:
+            return ()
+        try:
+            return await self._store.runs.list_ordered(plan.where, plan.limit)
+        except ValueRejected:  # The filter has read a corrupt payload, which only paging can skip.
+            return ()
 
     async def _process_group(
         self, action: Action, plan: Plan, apply: BulkAction, group: Sequence[Run], tally: _Tally

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -41,7 +42,7 @@ from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
 from actorjobs._jobs.dispatch.request import run_failed_error
-from actorjobs._jobs.dispatch.routing import require_step
+from actorjobs._jobs.dispatch.routing import require_step, running_handler
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
@@ -74,6 +75,7 @@ from actorjobs._worker.results import Results
 from actorjobs._worker.streams.reader import StreamReader
 from actorjobs.errors import (
     ActorJobsError,
+    Fail,
     InvalidOption,
     PolicyDenied,
     ResultTimeout,
@@ -415,8 +417,9 @@ class Runs:
 
         A waiting run is canceled immediately. For a running run, this requests
         cancellation and returns without waiting. A durable run that has started is
-        resumed and receives `RunCanceled`, so that it can compensate. A finished run is
-        left unchanged.
+        resumed and receives `RunCanceled`, so that it can compensate. A dead letter
+        that holds its `Ordered` key is canceled, which frees the key. Any other finished
+        run is left unchanged.
 
         Args:
             run_id: The ID of the run.
@@ -478,7 +481,8 @@ class Runs:
     ) -> BulkResult:
         """Cancel all matching runs, oldest first.
 
-        Unless `state` is given, this selects waiting and running runs.
+        Unless `state` is given, this selects waiting and running runs. Pass
+        `state="dead_lettered"` to cancel the dead letters that hold an `Ordered` key.
 
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
@@ -503,7 +507,7 @@ class Runs:
         """
         check_strings(reason=reason, by=by)
         unfinished = frozenset(RunState) - TERMINAL
-        plan = build_plan(filter, options, possible=unfinished, default=unfinished)
+        plan = build_plan(filter, options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             return [run is not None for run in await self._cancel([run.id for run in group], reason, by, force=force)]
@@ -654,6 +658,10 @@ class Runs:
                 )
             return results
 
+        async def apply_in_order(group: Sequence[Run]) -> Sequence[ItemResult]:
+            return [await replay_one(run) for run in group]
+
+        plan = replace(plan, apply_in_order=apply_in_order)
         async with self._hold_batch(plan.where.batch):
             return await self._bulk.run("replay", plan, apply, reason=reason)
 
@@ -703,7 +711,7 @@ class Runs:
             return [result if isinstance(result, Exception) else result is not None for result in results]
 
         async with self._hold_batch(plan.where.batch):
-            return await self._bulk.run("retry", plan, apply, reason=reason, by=by)
+            return await self._bulk.run("retry", replace(plan, apply_in_order=apply), apply, reason=reason, by=by)
 
     @asynccontextmanager
     async def _hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
@@ -738,7 +746,8 @@ class Runs:
         """Requeue a dead-lettered, canceled or expired run.
 
         The run keeps its ID and history. It gets its remaining attempts, or one more
-        attempt if it has none left.
+        attempt if it has none left. It also keeps its position in an `Ordered` key, and a
+        due time that is still in the future.
 
         A durable run keeps its journal. A failed or canceled step gets all of its tries
         again, unless the handler has recorded anything after it, such as a compensation.
@@ -1028,10 +1037,13 @@ class Runs:
             RunNotFound: The run does not exist.
             RunFailed: The run depends on a run or a batch that has failed.
             ResultTimeout: The timeout expired. The run is not canceled.
+            Fail: The calling handler holds an `Ordered` key that the run needs.
             NoRuntime: The runtime was closed.
             PolicyDenied: The policy does not allow reading the run.
         """
         run = await self.get(run_id)
+        if run.state in WAITING:
+            await self._check_deadlock(run)
         in_time = True
         while run.state not in TERMINAL:
             if not in_time:
@@ -1048,6 +1060,14 @@ class Runs:
                 break
             await self._check_dependencies(run)
         return run
+
+    async def _check_deadlock(self, run: Run) -> None:
+        """Raise `Fail` if the calling handler holds an `Ordered` key that the run needs."""
+        handler = running_handler.get()
+        if handler is not None and self._registry.partitions.order_name(handler.context.job, handler.context.queue):
+            deadlock = await self._store.runs.find_deadlock(handler.context.run_id, run.id)
+            if deadlock is not None:
+                raise Fail(deadlock)
 
     async def _check_dependencies(self, run: Run) -> None:
         """Raise `RunFailed` if the run depends on a run or a batch that has failed."""

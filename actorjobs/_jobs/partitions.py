@@ -56,6 +56,8 @@ The part is not a limit key. It consists of digests, so it exposes no payload fi
 """
 ORDERED: Final = "\x02"
 """The part of a partition key that follows the key of an `Ordered` limit."""
+HOLDS: Final = f"{ORDERED}!"
+"""The form of the `ORDERED` part for `on_dead_letter="hold"`."""
 PARKED: Final = "~"
 """The prefix that moves the partition of a blocked, ordered run past all priorities."""
 UNKNOWN: Final = "?"
@@ -214,6 +216,11 @@ class Partitions:
             )
         return self.ordered_jobs.get(job) or self.ordered_queues.get(queue)
 
+    def _holds_key(self, job: str, queue: str) -> bool:
+        if job in self.ordered_jobs:
+            return _has_hold(self._jobs[job].limits)
+        return queue in self.ordered_queues and _has_hold(self._queues[queue].limits)
+
     def _check_fields(self, queue: str, referenced: set[str]) -> None:
         """Raise `InvalidOption` if none of the queue's jobs has a referenced field."""
         job_fields = [job.payload.fields for job in self._jobs.values() if job.queue == queue]
@@ -310,9 +317,10 @@ class Partitions:
             parts[f"job {job}"].append(chunk_name)
         for queue in filter(self.is_fair, self._queues):
             parts.setdefault(f"queue {queue}", []).append("=")
-        for kind, names in (("job", self.ordered_jobs), ("queue", self.ordered_queues)):
-            for owner, name in names.items():
-                parts[f"{kind} {owner}"] += [name, ORDERED]
+        for job, name in self.ordered_jobs.items():
+            parts[f"job {job}"] += [name, HOLDS if _has_hold(self._jobs[job].limits) else ORDERED]
+        for queue, name in self.ordered_queues.items():
+            parts[f"queue {queue}"] += [name, HOLDS if _has_hold(self._queues[queue].limits) else ORDERED]
         return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
 
     def is_partitioned(self, queue: str) -> bool:
@@ -383,7 +391,7 @@ class Partitions:
         if run.job in self._chunk_names:
             keys.append(self._format_chunk_key(run, strict))
         if order_key is not None:
-            keys.insert(keys.index(order_key) + 1, ORDERED)
+            keys.insert(keys.index(order_key) + 1, HOLDS if self._holds_key(run.job, run.queue) else ORDERED)
         partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
         if len(partition_key) > MAX_PARTITION_KEY_LENGTH - len(PARKED):
             short = (
@@ -411,6 +419,8 @@ class Partitions:
         if _parse_chunk_name(partition_key) != self._chunk_names.get(job, ""):
             return False
         if (ORDERED in partition_key) != (self.order_name(job, queue) is not None):
+            return False
+        if (HOLDS in partition_key) != self._holds_key(job, queue):
             return False
         return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
@@ -481,6 +491,10 @@ def _name_chunk(job: str, chunk: Chunk) -> str:
 
 def _find_ordered(limits: Iterable[Limit]) -> Ordered | None:
     return next((limit for limit in limits if isinstance(limit, Ordered)), None)
+
+
+def _has_hold(limits: Iterable[Limit]) -> bool:
+    return any(isinstance(limit, Ordered) and limit.on_dead_letter == "hold" for limit in limits)
 
 
 def _strip_value(key: str) -> str:

@@ -114,6 +114,8 @@ class WaitResult(NamedTuple):
 
     entry: Entry
     is_cancel_requested: bool = False
+    deadlock: str | None = None
+    """The reason why none of the awaited runs can finish first, if that is so."""
 
 
 class Snapshot(NamedTuple):

@@ -16,6 +16,7 @@ from sqlalchemy import (
     TextClause,
     case,
     delete,
+    func,
     insert,
     select,
     text,
@@ -24,12 +25,13 @@ from sqlalchemy import (
 )
 
 from actorjobs._codec import LIMITS, clip, encode
-from actorjobs._jobs.partitions import Partitions
+from actorjobs._jobs.partitions import HOLDS, Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
+    OrderRank,
     attempts,
     attempts_without_logs,
     dependencies,
@@ -268,6 +270,9 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
 
     An operator can then inspect, repair or delete the run.
     """
+    holder = update(runs).where(runs.c.id == run_id, runs.c.partition_key.contains(HOLDS), runs.c.order_key != "")
+    order_at = func.coalesce(runs.c.order_at, runs.c.available_at)
+    connection.execute(holder.values(order_rank=OrderRank.HOLDING.value, order_at=order_at))
     values = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": f"corrupt: {corruption}"}
     connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=None))
 

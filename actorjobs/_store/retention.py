@@ -23,6 +23,7 @@ from actorjobs._store.context import (
     writes,
 )
 from actorjobs._store.limits.overrides import purge_keys
+from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import PurgeResult, RunSummary
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import (
@@ -191,6 +192,7 @@ class Retention(Repository):
             runs.c.batch.is_(None),
             has_retention,
             awaited.is_(None),
+            ~is_holding(),
         )
         query = select(runs.c.id, runs.c.finished_at).where(*conditions, *in_range)
         query = query.where(~is_active_parent(runs.c.parent, runs.c.inserted_at), ~is_awaited(runs.c.id))

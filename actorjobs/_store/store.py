@@ -30,6 +30,7 @@ from actorjobs._store.limits.breakers import BreakerHook
 from actorjobs._store.limits.claims import PartitionClaimer
 from actorjobs._store.limits.keys import KeyLocks
 from actorjobs._store.limits.overrides import LimitStore
+from actorjobs._store.limits.positions import HoldHook
 from actorjobs._store.queues.depth import DepthStore
 from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
@@ -106,7 +107,7 @@ class Store:
             context,
             user_transactions,
             claimer=claimer,
-            hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook()],
+            hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook(), HoldHook()],
             resolve_conflict=yield_to_newer_run,
         )
         self.workers = Workers(context)

@@ -188,10 +188,10 @@ async def start_operation(
         if criteria is not None:
             apply_to_matching = _bind_bulk_action(runs, action, by=principal, reason=reason, run_at=run_at)
             return await apply_to_matching(**_restrict_states(action, criteria), rate=rate, on_progress=on_progress)
-        eligible_ids = ids
+        eligible_ids = await get_store(ctx.runtime).runs.sort_by_position(ids)
         if action == "replay":
             # Skip runs that were already replayed, so that their work is not done twice.
-            selected = await get_store(ctx.runtime).runs.get_each(ids)
+            selected = await get_store(ctx.runtime).runs.get_each(eligible_ids)
             eligible_ids = [run.id for run in selected if isinstance(run, Run) and run.replayed_as is None]
         result = await _apply_to_each(eligible_ids, apply, on_progress)
         return replace(result, skipped=len(ids) - len(eligible_ids))

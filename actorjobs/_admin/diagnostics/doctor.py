@@ -18,6 +18,7 @@ from actorjobs._admin.diagnostics.explain import (
     STOPPED,
     UNAVAILABLE,
     RunSnapshot,
+    advise_holder,
     advise_release,
     find_claim_obstacles,
     format_duration,
@@ -98,6 +99,7 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Find
         "threads": _check_threads,
         "queues": _check_queues,
         "dead letters": _check_dead_letters,
+        "ordered keys": _check_ordered_keys,
         "schedules": _check_schedules,
         "time zones": _check_time_zones,
         "dependencies": _check_dependencies,
@@ -358,6 +360,15 @@ async def _check_dead_letters(store: Store) -> list[Finding]:
         )
         for group in groups[:MAX_SHOWN]
     ] or [Finding("dead letters", "ok", "none in the last day")]
+
+
+async def _check_ordered_keys(store: Store) -> list[Finding]:
+    return [
+        Finding(
+            "ordered keys", "warning", f"{key} is held by run {run_id}, which is dead-lettered", advise_holder(run_id)
+        )
+        for run_id, key in (await store.limits.holders(MAX_SHOWN)).items()
+    ]
 
 
 async def _check_dependencies(store: Store) -> list[Finding]:

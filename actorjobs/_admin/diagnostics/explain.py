@@ -21,6 +21,7 @@ from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
 from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store import Store
 from actorjobs._store.limits.ordering import Head
+from actorjobs._store.limits.positions import OrderStatus
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
@@ -107,6 +108,8 @@ class RunSnapshot:
     """The journals of the suspended runs and of the explained run, by run ID."""
     rejected: Sequence[MessageRecord] = ()
     """The messages that the run's handler has rejected."""
+    order: OrderStatus | None = None
+    """The status in its `Ordered` key of a run that can be retried."""
     ahead: int = 0
     """The number of due runs that are ahead of the run in its queue."""
     longest: Run | None = None
@@ -207,6 +210,8 @@ async def load_details(
     if any(entry.kind is StepKind.WAIT for entry in journal):
         messages = await store.inbox.list_for_run(run.id)
         snapshot = replace(snapshot, rejected=[item for item in messages if item.state is MessageState.REJECTED])
+    if run.state in REOPENABLE:
+        snapshot = replace(snapshot, order=await store.limits.order_status(run.id))
     if run.state not in WAITING:
         if run.attempt <= 1:
             return snapshot
@@ -286,6 +291,8 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
         yield run.state.value, f"The message {message.name!r}{sender} was rejected: {first_line(message.reason)}"
     for sentence in describe_last_error(run):
         yield run.state.value, sentence
+    for sentence in _describe_order(run, snapshot.order):
+        yield run.state.value, sentence
     if run.missing_key is not None:
         yield run.state.value, f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
     if run.replayed_as is not None:
@@ -301,6 +308,18 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
                 f"`runs retry --from-step {shlex.quote(failure.name)}`, or name an earlier step that was undone."
             )
             yield run.state.value, sentence
+
+
+def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:
+    if order is not None and order.is_holding:
+        yield f"It holds the Ordered key {order.key}, so later runs cannot start. {advise_holder(run.id)}"
+    if order is not None and order.is_overtaken and run.replayed_as is None:
+        yield f"Later runs with the Ordered key {order.key} have overtaken it, so repeating it applies it out of order."
+
+
+def advise_holder(run_id: str) -> str:
+    """Return the advice for a dead letter that holds its `Ordered` key."""
+    return f"Retry or replay the dead letter, or dismiss it with `actorjobs runs cancel {run_id}`."
 
 
 def _describe_finished(run: Run, resumptions: int) -> str:
@@ -538,7 +557,11 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
     head = snapshot.heads.get(run.id)
     if head is not None:
         label = "another run" if head.id == HIDDEN else f"run {head.id} ({head.job}, {head.state})"
-        yield LIMITED, f"It is ordered by {head.order_key}, and {label} must finish first."
+        if head.state == RunState.DEAD_LETTERED:
+            advice = "An operator must retry or dismiss it." if head.id == HIDDEN else advise_holder(head.id)
+            yield LIMITED, f"It is ordered by {head.order_key}, and {label} holds that key. {advice}"
+        else:
+            yield LIMITED, f"It is ordered by {head.order_key}, and {label} must finish first."
     paused = [limit.key for limit in limits if limit.rule.is_paused or limit.rule.concurrency == 0]
     for limit in limits:
         if limit.key in paused:

@@ -327,6 +327,7 @@ def cancel(
     """Cancel one run, or all waiting and running runs that match a filter.
 
     A durable run that has started receives RunCanceled, so that it can compensate.
+    Canceling a dead letter that holds its Ordered key frees the key.
     """
     options = {"reason": reason, "by": BY, "force": force} | check_single_run_options(
         selection, children=children or None

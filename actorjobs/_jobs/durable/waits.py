@@ -135,6 +135,8 @@ async def _complete(
             journal.remember(result.entry)
             if result.is_cancel_requested:
                 journal.notify(Signal.CANCEL)
+            if result.deadlock is not None and not journal.must_cancel(branch):
+                journal.gate.reject(result.deadlock)
             is_current = True
     journal.gate.check()
 

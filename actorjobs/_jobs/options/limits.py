@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, fields, replace
 from inspect import iscoroutinefunction
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.validation import check_integer, set_fields
@@ -251,12 +251,16 @@ class Ordered(Limit):
     """A limit that executes the runs of each key one at a time, in dispatch order.
 
     A run holds its key until it finishes, including across retries, sleeps, crashes, and
-    deploys. Runs with other keys continue. A run that is dead-lettered, canceled, or
-    expired frees its key, and a delayed run enters the order when it is due.
+    deploys. Runs with other keys continue. A run that is canceled or expired frees its
+    key, and a delayed run enters the order when it is due. A run keeps its position
+    when it is retried, replayed, or rescheduled.
 
-    A job and its queue can have one `Ordered` between them. A run must not wait for a
-    child with the same key, because the child cannot start. See `Limit` for how `key`
-    and `by` group runs, and docs/jobs/ordering.md for details.
+    A job and its queue can have one `Ordered` between them. A run that waits for a child
+    with the same key is dead-lettered, because the child cannot start. See `Limit` for
+    how `key` and `by` group runs, and docs/jobs/ordering.md for details.
+
+    Attributes:
+        on_dead_letter: Whether later runs `"continue"` after a dead letter, or `"hold"`.
 
     Example:
         ```python
@@ -265,16 +269,26 @@ class Ordered(Limit):
         ```
     """
 
-    def __init__(self, *, by: By | None = None, key: str | None = None) -> None:
+    on_dead_letter: Literal["continue", "hold"]
+
+    def __init__(
+        self, *, by: By | None = None, key: str | None = None, on_dead_letter: Literal["continue", "hold"] = "continue"
+    ) -> None:
         """Create an ordering limit.
 
         Args:
             by: A selector that gives each value its own order.
             key: A name for sharing the order between jobs.
+            on_dead_letter: With `"continue"`, a dead letter frees its key. With
+                `"hold"`, it blocks the later runs of its key until an operator retries,
+                replays, cancels, or deletes it.
 
         Raises:
             InvalidOption: An argument is invalid.
         """
+        if on_dead_letter not in ("continue", "hold"):
+            raise InvalidOption(f"on_dead_letter must be 'continue' or 'hold', got {describe(on_dead_letter)}.")
+        set_fields(self, on_dead_letter=on_dead_letter)
         self._set_key(key, by)
 
 

@@ -24,6 +24,8 @@ from actorjobs._model.run import (
 )
 from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
+from actorjobs._store.limits.order_keys import OrderKeys
+from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunCounts, RunPage, RunSummary
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -56,6 +58,7 @@ from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_bat
 from actorjobs._store.workflows.rewind import end_sleeps, reopen_journals, rewind
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
+from actorjobs._store.workflows.waits import find_deadlock
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
 COUNT_PAGE_SIZE = 1000
@@ -166,6 +169,27 @@ class RunStore(Repository):
                 for run in page:
                     counts[run.state] += 1
             return counts
+
+    @reads
+    def list_ordered(self, connection: Connection, where: RunFilter, limit: int | None) -> Sequence[str]:
+        """Return the IDs of the matching runs that have an `Ordered` key, by position."""
+        query = select(runs.c.id, *(value.label(name) for name, value in POSITION.items()))
+        query = query.where(build_condition(self._context, where), runs.c.order_key != "")
+        parts = union_all(*(query.where(*part) for part in _split_by_index(where))).subquery()
+        return connection.scalars(select(parts.c.id).order_by(*parts.c[*POSITION], parts.c.id).limit(limit)).all()
+
+    @reads
+    def sort_by_position(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[str]:
+        """Sort IDs as an `Ordered` key sorts their runs. Unknown IDs come last."""
+        query = select(runs.c.id).where(among(runs.c.id, run_ids)).order_by(*POSITION.values(), runs.c.id)
+        indexes = {run_id: index for index, run_id in enumerate(connection.scalars(query))}
+        return sorted(run_ids, key=lambda run_id: indexes.get(run_id, len(indexes)))
+
+    @reads
+    def find_deadlock(self, connection: Connection, waiter_id: str, run_id: str) -> str | None:
+        """Return the reason why a running run could never finish waiting for a run, if any."""
+        waiter = connection.execute(select(runs.c.order_key).where(runs.c.id == waiter_id, as_indexed(RUNNING_SQL)))
+        return find_deadlock(self._context, connection, waiter.scalar(), [run_id])
 
     @reads
     def count_ahead(self, connection: Connection, run: Run, limit: int) -> int:
@@ -432,6 +456,7 @@ class RunStore(Repository):
         now = self._context.now(connection)
         due = now if run_at is None else max(run_at.astimezone(UTC), now)
         rejected = changes.reschedule(connection, rows, due, now, by)
+        OrderKeys(self._context).assign_pinned(connection, [row["id"] for row in rows])
         end_sleeps(connection, [row["id"] for row in rows if row["id"] not in rejected], due)
         return rejected
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -12,9 +12,10 @@ from sqlalchemy import Connection, and_, or_, select
 from actorjobs._jobs.partitions import has_order_value, parse_order_key
 from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
-from actorjobs._store.schema.columns import read_id
-from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs._store.schema.columns import among, read_id
+from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.sql.syntax import statement
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -34,7 +35,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= :at AND order_key IS NULL
   AND ({in_list(column="job", name="keys")}
     OR ({in_list(column="queue", name="limited")} AND {in_list(column="job", name="jobs")}))"""
-        self.horizon_sql = f"(SELECT min(available_at) {self._unassigned})"
+        self.horizon_sql = f"(SELECT min(coalesce(order_at, available_at)) {self._unassigned})"
 
     def parameters(self, queue: str, now: datetime) -> dict[str, Any]:
         """Return the parameters of `horizon_sql` and `assign_oldest`."""
@@ -54,6 +55,26 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         query = statement(syntax, f"SELECT id {self._unassigned} ORDER BY available_at LIMIT {BATCH_SIZE}")
         run_ids = [read_id(row[0]) for row in connection.execute(query, parameters)]
         return not run_ids or self._assign(connection, run_ids, syntax.skip_locked)
+
+    def assign_pinned(self, connection: Connection, run_ids: Sequence[str]) -> None:
+        """Assign missing keys to locked runs that were postponed beyond the horizon."""
+        partitions = self._context.partitions
+        if partitions.has_order:
+            lacks_key = runs.c.order_key.is_(None), runs.c.order_at.is_not(None)
+            rows = connection.execute(
+                select(*runs.c["id", "job", "queue"]).where(among(runs.c.id, run_ids), *lacks_key)
+            )
+            ordered = [row.id for row in rows if partitions.order_name(row.job, row.queue)]
+            if ordered:
+                self._assign(connection, ordered, "")
+
+    def find_sharing(self, connection: Connection, key: str, run_ids: Collection[str]) -> set[str]:
+        """Return the waiting runs that have an order key, or will get it when they are due."""
+        query = select(runs.c.id, runs.c.order_key).where(among(runs.c.id, run_ids), runs.c.finished_at.is_(None))
+        rows = connection.execute(query).all()
+        unassigned = [row.id for row in rows if row.order_key is None]
+        expected = self._compute_keys(connection, unassigned, "") if unassigned else {}
+        return {row.id for row in rows if row.order_key == key}.union(expected.get(key, ()))
 
     async def backfill(self) -> None:
         """Assign keys to the runs that were partitioned or started before `Ordered` applied or changed.
@@ -86,7 +107,8 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
                 has_entered,
                 or_(*conditions),
             )
-            unfinished = query.where(as_indexed(WAITING_SQL)).union_all(query.where(as_indexed(RUNNING_SQL)))
+            holders = query.where(as_indexed(HAS_POSITION_SQL), is_holding())
+            unfinished = query.where(as_indexed(WAITING_SQL)).union_all(query.where(as_indexed(RUNNING_SQL)), holders)
             return unfinished.order_by("inserted_at")
 
         # A key can also keep its name but change its values, which the oldest runs reveal.

@@ -1,8 +1,8 @@
 """Claim the runs of each `Ordered` key one at a time, in order.
 
-The head of a key is its first unfinished run in the index `actorjobs_runs_order`. A claim
-takes only heads, while it holds the locks of their limit keys. It gives them the rank
-`STARTED`, so that no run can displace them. Correctness depends on nothing else.
+The head of a key is its first run that is unfinished or holds the key as a dead letter.
+A claim takes only heads, while it holds the locks of their limit keys. It gives them the
+rank `STARTED`, so that no run can displace them. Correctness depends on nothing else.
 
 Parking is an optimization. While a head is waiting, the runs behind it are moved out of
 the range that claims scan. Claiming a head unparks the next run, which can then start
@@ -21,13 +21,22 @@ from sqlalchemy import Connection
 
 from actorjobs._jobs.partitions import PARKED, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.cursor import Candidates
 from actorjobs._store.limits.order_keys import OrderKeys
+from actorjobs._store.limits.positions import START_SQL
 from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.schema.columns import read_id
-from actorjobs._store.schema.tables import IN_ORDER_SQL, ORDER_COLUMNS, WAITING_SQL, OrderRank
+from actorjobs._store.schema.tables import (
+    HAS_POSITION_SQL,
+    IN_ORDER_SQL,
+    ORDER_COLUMNS,
+    POSITION_COLUMNS,
+    WAITING_SQL,
+    OrderRank,
+)
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 PARK_BATCH_SIZE: Final = 2000
@@ -38,7 +47,7 @@ RETRY_DELAY: Final = 0.1
 
 
 class Head(NamedTuple):
-    """The first unfinished run of a key."""
+    """The first run of a key that is unfinished or holds the key."""
 
     id: str
     order_key: str
@@ -49,18 +58,44 @@ class Head(NamedTuple):
     job: str
     version: int
     lost_attempts: int
+    insert_seq: int | None
+    order_at: datetime
+    order_inserted_at: datetime
     available_at: datetime
     expires_at: datetime | None
     horizon: datetime | None
     """The earliest due time of a run that has no key yet, and may therefore be ahead."""
 
+    @property
+    def sort_key(self) -> tuple[Any, ...]:
+        rank = min(self.order_rank, OrderRank.WAITING)
+        return rank, self.order_at, self.order_inserted_at, self.insert_seq or 0, self.id
+
     def is_claimable(self, request: ClaimRequest, now: datetime) -> bool:
         return (
-            self.queue == request.queue
+            self.state in WAITING
+            and self.queue == request.queue
             and self.version <= request.jobs.get(self.job, -1)
             and (self.lost_attempts >= POISON_CANDIDATE_THRESHOLD) == request.poison_candidates
             and (self.expires_at is None or self.expires_at > now)
         )
+
+
+_HEAD_COLUMNS = """h.id, h.order_key, h.order_rank, h.state, h.queue, h.partition_key, h.job, h.version,
+  h.lost_attempts, h.insert_seq, coalesce(h.order_at, h.available_at), coalesce(h.order_inserted_at, h.inserted_at),
+  h.available_at, h.expires_at"""
+
+# To avoid a sort, MySQL needs the columns in the comments, and MariaDB needs them left out.
+_BY_DUE_TIME = f"ORDER BY /*!80000 order_key, finished_at, */ {', '.join(ORDER_COLUMNS)}"
+_BY_POSITION = f"AND {HAS_POSITION_SQL} ORDER BY /*!80000 order_key, */ {', '.join(POSITION_COLUMNS)}"
+# No other index has this condition, so the planner cannot prefer one.
+_IS_UNFINISHED = "state IN ('scheduled', 'queued', 'retrying', 'running')"
+_RANGES = (
+    ("actorjobs_runs_order", f"{IN_ORDER_SQL} {_BY_DUE_TIME}"),
+    ("actorjobs_runs_position", f"order_rank = {OrderRank.PINNED} AND {_IS_UNFINISHED} {_BY_POSITION}"),
+    ("actorjobs_runs_position", f"order_rank = {OrderRank.HOLDING} AND state = 'dead_lettered' {_BY_POSITION}"),
+)
+"""The sorted index ranges that contain a key's runs. One of them starts with the head."""
 
 
 def find_heads(
@@ -70,27 +105,32 @@ def find_heads(
     values: Mapping[str, Any],
     *,
     horizon: str = "NULL",
-    offset: int = 0,
+    following: bool = False,
 ) -> dict[str, Head]:
-    """Return the head of each run's key by run ID, or the run `offset` places behind it."""
+    """Return the head of each run's key by run ID. With `following`, ignore the run itself."""
     if not run_ids:
         return {}
-    # To avoid a sort, MySQL needs the columns in the comment, and MariaDB needs them left out.
+    of_key = "namespace = :ns AND order_key = given.order_key" + (" AND id <> given.id" if following else "")
+    firsts = " ".join(
+        f"WHEN {number} THEN (SELECT id FROM actorjobs_runs {syntax.index_hint.format(index)} "
+        f"WHERE {of_key} AND {clauses} LIMIT 1)"
+        for number, (index, clauses) in enumerate(_RANGES)
+    )
+    numbers = " UNION ALL ".join(f"SELECT {number} AS number" for number in range(len(_RANGES)))
+    # One statement reads all ranges, because a run may move between them at any time.
     sql = f"""
-SELECT r.id, {", ".join(f"h.{name}" for name in Head._fields[:-1])}, {horizon}
-FROM (SELECT id, (
-    SELECT id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_order")}
-    WHERE namespace = :ns AND order_key = given.order_key AND {IN_ORDER_SQL}
-    ORDER BY /*!80000 order_key, finished_at, */ {", ".join(ORDER_COLUMNS)} LIMIT 1 OFFSET {offset}) AS head_id
-  FROM actorjobs_runs given WHERE {syntax.in_ids} LIMIT :most) r
+SELECT r.id, {_HEAD_COLUMNS}, {horizon}
+FROM (SELECT id, CASE ranges.number {firsts} END AS head_id
+  FROM actorjobs_runs given CROSS JOIN ({numbers}) ranges WHERE {syntax.in_ids} LIMIT :most) r
 JOIN actorjobs_runs h ON h.id = r.head_id"""
-    values = {**values, "ids": syntax.pack_ids(list(run_ids)), "most": len(run_ids)}
-    rows = map(tuple[Any, ...], connection.execute(statement(syntax, sql), values))
-    return {
-        read_id(row[0]): Head._make((read_id(row[1]), *row[2:-3], *(at and syntax.to_datetime(at) for at in row[-3:])))
-        for row in rows
-        if row[2]
-    }
+    values = {**values, "ids": syntax.pack_ids(list(run_ids)), "most": len(run_ids) * len(_RANGES)}
+    heads: dict[str, Head] = {}
+    for row in map(tuple[Any, ...], connection.execute(statement(syntax, sql), values)):
+        run_id = read_id(row[0])
+        first = Head._make((read_id(row[1]), *row[2:-5], *(at and syntax.to_datetime(at) for at in row[-5:])))
+        if first.order_key and (run_id not in heads or first.sort_key < heads[run_id].sort_key):
+            heads[run_id] = first
+    return heads
 
 
 @dataclass(slots=True)
@@ -152,7 +192,7 @@ class Ordering:
             partition_key = partitions[run_id]
             if head.state == "running":
                 continue
-            if head.order_rank != OrderRank.STARTED and head.horizon and head.horizon <= head.available_at:
+            if head.order_rank != OrderRank.STARTED and head.horizon and head.horizon <= head.order_at:
                 needs_keys = True
             elif head.available_at > now or not head.is_claimable(request, now):
                 blocked[partition_key] = head.id
@@ -170,8 +210,8 @@ class Ordering:
         """Keep the claimed heads first until they finish, and unpark the next runs."""
         run_ids = [claim.run_id for claim in claims if parse_order_key(claim.partition_key)]
         if run_ids:
-            self._update(connection, run_ids, f"order_rank = {OrderRank.STARTED}")
-            following = find_heads(self._syntax, connection, run_ids, {"ns": self._context.namespace}, offset=1)
+            self._update(connection, run_ids, START_SQL)
+            following = find_heads(self._syntax, connection, run_ids, {"ns": self._context.namespace}, following=True)
             self._unpark(connection, following.values())
 
     def sweep(

@@ -18,9 +18,11 @@ from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
+from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
 from actorjobs._store.records import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
+    HAS_POSITION_SQL,
     RUNNING_SQL,
     WAITING_SQL,
     as_indexed,
@@ -101,6 +103,19 @@ class LimitStore(Repository):
         """Return the head of the key for each ordered run that is not itself the head."""
         heads = find_heads(self._context.dialect.syntax, connection, run_ids, {"ns": self._context.namespace})
         return {run_id: head for run_id, head in heads.items() if head.id != run_id}
+
+    @reads
+    def holders(self, connection: Connection, limit: int) -> dict[str, str]:
+        """Return the `Ordered` keys that dead letters hold, by run ID."""
+        conditions = runs.c.namespace == self._context.namespace, as_indexed(HAS_POSITION_SQL), is_holding()
+        query = select(runs.c.id, runs.c.order_key).where(*conditions).limit(limit)
+        return {row.id: row.order_key for row in connection.execute(query)}
+
+    @reads
+    def order_status(self, connection: Connection, run_id: str) -> OrderStatus:
+        """Return the relation of a finished run to the other runs of its `Ordered` key."""
+        row = self._context.fetch_run_row(connection, run_id)
+        return OrderStatus(row["order_key"], is_holder(row), is_overtaken(connection, row))
 
     async def exhausted(self, keys: Collection[str]) -> Sequence[LimitUsage]:
         """Return the usage of the keys that cannot start a run now.

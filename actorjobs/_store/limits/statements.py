@@ -75,6 +75,7 @@ GROUP BY partition_key"""
 # The rank comes first, because on MySQL each assignment sees the earlier ones.
 SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = :order_key THEN order_rank
   WHEN state = 'running' THEN {OrderRank.STARTED}
+  WHEN order_rank >= {OrderRank.PINNED} THEN order_rank
   WHEN order_key IS NULL AND attempt > 0 AND first_inserted_at IS NULL THEN {OrderRank.ATTEMPTED}
   WHEN order_key IS NOT NULL AND order_rank < {OrderRank.WAITING} THEN {OrderRank.ATTEMPTED}
   ELSE {OrderRank.WAITING} END, order_key = :order_key"""

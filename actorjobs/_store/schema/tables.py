@@ -43,7 +43,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0002"
+HEAD = "0003"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -102,10 +102,13 @@ RUNNING_SQL = "state = 'running'"
 LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
 ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
 IN_BATCH_SQL = "batch IS NOT NULL"
+HAS_POSITION_SQL = "order_key IS NOT NULL AND order_at IS NOT NULL"
 IN_ORDER_SQL = "order_key IS NOT NULL AND finished_at IS NULL"
 
 ORDER_COLUMNS = ("order_rank", "available_at", "inserted_at", "insert_seq", "id")
-"""The sort order of the runs that share an order key."""
+"""The sort order of the runs that share an order key, until their positions are recorded."""
+POSITION_COLUMNS = ("order_at", "order_inserted_at", "insert_seq", "id")
+"""The sort order of the runs with a recorded position. See `limits/positions.py`."""
 
 IN_RUN_ROW_SQL = "({0}.attempt = 1 AND {0}.state = 'succeeded' AND {0}.error IS NULL AND {0}.log IS NULL)"
 """The condition that the settlement `{0}` is recorded in the run's own row.
@@ -138,8 +141,12 @@ class OrderRank(IntEnum):
 
     STARTED = 0
     ATTEMPTED = 1
-    """The run had an attempt before it entered the order, as after a manual retry."""
+    """The run had an attempt before it entered the order."""
     WAITING = 2
+    PINNED = 3
+    """The run waits at its recorded position, because an operator has changed its due time."""
+    HOLDING = 4
+    """The run is a dead letter that blocks the runs behind its recorded position."""
 
 
 def as_indexed(condition: str) -> Any:
@@ -219,6 +226,8 @@ runs = Table(
     Column("result", JsonText),
     Column("started_attempt", Integer, nullable=False, server_default="0"),
     Column("forgiven_losses", Integer, nullable=False, server_default="0"),
+    Column("order_at", UtcDateTime),
+    Column("order_inserted_at", UtcDateTime),
 )
 
 
@@ -260,6 +269,9 @@ _add_partial_index(
     *("namespace", "order_key", *ORDER_COLUMNS),
     where=IN_ORDER_SQL,
     fallback=("namespace", "order_key", "finished_at", *ORDER_COLUMNS),
+)
+_add_partial_index(
+    "actorjobs_runs_position", *("namespace", "order_rank", "order_key", *POSITION_COLUMNS), where=HAS_POSITION_SQL
 )
 # Batch members are excluded, because they are deleted with their batch.
 _add_partial_index(

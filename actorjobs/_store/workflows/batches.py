@@ -53,6 +53,7 @@ from actorjobs._model.run import (
     parse_batch_id,
 )
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
+from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
@@ -727,7 +728,7 @@ def _is_awaited() -> ColumnElement[bool]:
     is_outside = (
         exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
     )
-    awaited = select(member.c.id).where(is_awaited(member.c.id)).limit(1)
+    awaited = select(member.c.id).where(is_awaited(member.c.id) | is_holding(member)).limit(1)
     return or_(
         exists().where(dependencies.c.depends_on_id == batches.c.id, is_outside),
         exists().where(member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id, is_outside),

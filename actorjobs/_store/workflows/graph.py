@@ -170,9 +170,15 @@ def find_transitive_dependents(connection: Connection, target: str, ids: Collect
 
 
 def _depends_on(connection: Connection, target: str, *ids: str) -> bool:
+    return any(target in level for level in walk_upstream(connection, ids))
+
+
+def walk_upstream(connection: Connection, ids: Collection[str]) -> Iterator[set[str]]:
+    """Yield these IDs, then the runs and batches that they depend on, level by level."""
     seen: set[str] = set()
     frontier = set(ids)
-    while frontier and target not in frontier:
+    while frontier:
+        yield frontier
         seen |= frontier
         next_frontier: set[str] = set()
         for chunk in _chunks(frontier):
@@ -185,7 +191,6 @@ def _depends_on(connection: Connection, target: str, *ids: str) -> bool:
             ):
                 next_frontier |= set(connection.execute(query).scalars())
         frontier = next_frontier - seen
-    return target in frontier
 
 
 def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:

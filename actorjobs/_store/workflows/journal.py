@@ -32,7 +32,7 @@ from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
-from actorjobs._store.workflows.waits import WaitGroup, unregister
+from actorjobs._store.workflows.waits import WaitGroup, find_deadlock, unregister
 from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
 from actorjobs.errors import EncryptionKeyMissing
 
@@ -230,7 +230,12 @@ class JournalStore(Repository):
             result = results.get((fence, wait.entry.name), RowLocked() if fence.run_id in skipped else None)
             if not isinstance(result, Entry):
                 return result
-            return WaitResult(result, locked[fence.run_id]["cancel_requested_at"] is not None)
+            run = locked[fence.run_id]
+            awaited = wait.runs if result.state == PENDING and not wait.messages else ()
+            deadlock = find_deadlock(context, connection, run["order_key"], awaited)
+            if deadlock is not None:  # A retry must check again instead of trusting the registration.
+                unregister(connection, [(fence.run_id, result.name)])
+            return WaitResult(result, run["cancel_requested_at"] is not None, deadlock)
 
         return [respond(fence, wait) for fence, wait in requests]
 

@@ -18,13 +18,16 @@ from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext, record_event, update_run
+from actorjobs._store.limits.positions import is_holder, pass_position
 from actorjobs._store.schema.columns import among, id_text
-from actorjobs._store.schema.tables import dependencies, messages, runs, schedules
+from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
 from actorjobs._store.workflows.graph import find_transitive_dependents
 
-KEY_COLUMNS = tuple(runs.c[name] for name in ("id", "state", "replayed_as", "batch", "reason"))
+KEY_COLUMNS = tuple(
+    runs.c[name] for name in ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
+)
 SUPERSEDED = "superseded by a newer run with the same unique key"
 """The reason recorded for a run whose unique key has passed to a newer run.
 
@@ -80,12 +83,15 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
         # `overlap=` must check the run that now does the schedule's work.
         statement = update(schedules).where(schedules.c.namespace == context.namespace, schedules.c.name == name)
         connection.execute(statement.values(last_run=dict(successors)[old_id]))
+    now = context.now(connection)
     failed: list[tuple[Row, Row]] = []
     for old_id, new_id in successors:
         old = find_current_holder(context, connection, old_id, same_payload=True)
         new = find_current_holder(context, connection, new_id)
         if old is not None and new is not None and old["id"] != new_id and RunState(old["state"]) in TERMINAL:
             update_run(connection, old, replayed_as=new_id)
+            if new["replay_of"] is not None or is_holder(old):
+                pass_position(connection, old, new_id, now)
             if RunState(old["state"]) in REOPENABLE:
                 failed.append((old, new))
     # Transfer only after all successors are linked. A transfer restores the dependents that
@@ -110,7 +116,7 @@ def reopened_values(now: datetime) -> dict[str, Any]:
         "state": RunState.QUEUED.value,
         "available_at": now,
         "partition_key": "",
-        "order_key": None,  # The run enters the order again, behind a run that has started since.
+        "order_rank": case((runs.c.order_at.is_not(None), OrderRank.PINNED.value), else_=runs.c.order_rank),
         **dict.fromkeys(cleared),
         **counters,
     }
@@ -122,6 +128,7 @@ def block_again(connection: Connection, run_ids: Collection[str], now: datetime)
         "state": RunState.SCHEDULED.value,
         "available_at": BLOCKED_UNTIL,
         "unique_digest": None,
+        "order_key": None,
     }
     if run_ids:
         connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(**values))

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, bindparam, select, update
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
@@ -14,6 +14,7 @@ from actorjobs._jobs.options.unique import Unique, payload_digest
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
 from actorjobs._store.context import finished_digest, record_event, sanitize_text
+from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row, from_json
@@ -36,14 +37,15 @@ def cancel(
 ) -> list[Row]:
     """Cancel waiting runs, and request cancellation of the runs that have started.
 
-    A run with a journal is woken so that it can compensate, unless `force` is set.
+    A run with a journal is woken so that it can compensate, unless `force` is set. A
+    dead letter that holds its `Ordered` key is canceled too, which frees the key.
 
     Returns:
         The rows that were affected, with their new `state`.
     """
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     suspended = set[str]() if force else find_journaled(connection, [row["id"] for row in waiting])
-    finished = [row for row in waiting if row["id"] not in suspended]
+    finished = [row for row in waiting if row["id"] not in suspended] + list(filter(is_holder, rows))
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
     if finished:
@@ -93,6 +95,7 @@ def reopen(
     }
     rows = [row for row in rows if row["id"] not in rejected]
     blocked = _block_dependents(connection, rows, now)
+    pin(connection, rows, now)
     plain = [row for row in rows if row["uniqueness_config"] is None and row["id"] not in blocked]
     if plain:
         _change_all(connection, plain, **reopened_values(now))
@@ -105,8 +108,26 @@ def reopen(
     if done:
         reopen_batches(connection, done)
         restore_dependents(connection, [row["id"] for row in done], now)
-        record_event(connection, done, "reopened", RunState.QUEUED, now, reason, by)
+    delayed = _restore_delays(connection, done, now)
+    for state, group in (
+        (RunState.QUEUED, [row for row in done if row["id"] not in delayed]),
+        (RunState.SCHEDULED, [row for row in done if row["id"] in delayed]),
+    ):
+        if group:
+            record_event(connection, group, "reopened", state, now, reason, by)
     return rejected
+
+
+def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
+    """Give reopened runs the due times that they had yet to reach, and return their IDs."""
+    due_times = {row["id"]: row["available_at"] for row in rows if now < row["available_at"] < BLOCKED_UNTIL}
+    # A journal keeps its own timers, and its run may have missed a wake-up.
+    for run_id in find_journaled(connection, due_times):
+        del due_times[run_id]
+    if due_times:
+        restore = update(runs).where(runs.c.id == bindparam("of_run")).values(state=RunState.SCHEDULED.value)
+        connection.execute(restore, [{"of_run": run_id, "available_at": at} for run_id, at in due_times.items()])
+    return due_times.keys()
 
 
 def reschedule(
@@ -119,6 +140,7 @@ def reschedule(
             holds its unique key.
     """
     rejected: dict[str, DuplicateRun] = {}
+    pin(connection, rows, now)
     by_state: dict[RunState, list[Row]] = {}
     for row in rows:
         by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)

@@ -131,6 +131,8 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
         )
     content |= {
         "state": state.value,
+        "order_at": None,
+        "order_inserted_at": None,
         "failures": 0,
         "lost_attempts": 0,
         "forgiven_losses": 0,

@@ -14,14 +14,17 @@ import orjson
 from sqlalchemy import Connection, bindparam, delete, select, update
 
 from actorjobs._codec.encryption import check_decrypted
+from actorjobs._jobs.partitions import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
 from actorjobs._model.run import RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row
+from actorjobs._store.workflows.graph import walk_upstream
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
 from actorjobs._store.workflows.successors import find_current_holder
 
@@ -154,6 +157,22 @@ class WaitGroup:
         unregister(self._connection, self._unregistered)
         if self._registered:
             self._connection.execute(self._context.dialect.insert_or_ignore(waits), self._registered)
+
+
+def find_deadlock(
+    context: StoreContext, connection: Connection, order_key: str | None, run_ids: Collection[str]
+) -> str | None:
+    """Return an error message if none of these runs can finish while `order_key` is held."""
+    if not (run_ids and order_key and has_order_value(order_key)):
+        return None
+    keys = OrderKeys(context)
+    for run_id in run_ids:
+        if not any(keys.find_sharing(connection, order_key, level) for level in walk_upstream(connection, [run_id])):
+            return None
+    return (
+        f"Waiting for run {min(run_ids)} would deadlock, because it needs the Ordered key {limit_name(order_key)!r} "
+        "that this run holds. Dispatch it without waiting, or give one of the jobs another key=."
+    )
 
 
 def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None:

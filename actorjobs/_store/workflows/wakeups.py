@@ -27,7 +27,7 @@ SUSPENDED_STATES = (RunState.SCHEDULED.value, RunState.RETRYING.value)
 
 _LOCKED_COLUMNS = (
     *("id", "state", "queue", "job", "tenant", "attempt", "claimed_by", "available_at"),
-    *("replayed_as", "idempotency_key", "cancel_requested_at", "lost_attempts"),
+    *("replayed_as", "idempotency_key", "cancel_requested_at", "lost_attempts", "order_key"),
 )
 _RUNS = (
     select(*runs.c[*_LOCKED_COLUMNS])

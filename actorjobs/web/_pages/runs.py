@@ -254,9 +254,18 @@ async def show_run(ctx: RequestContext) -> Response:
         run_time=run_time,
         contents={name: value for name in JSON_FIELDS if (value := getattr(redacted, name)) not in (None, {})},
         is_registered=get_definitions(ctx.runtime).get(run.job) is not None,
-        actions=allowed_actions(ctx.user, run.state),
+        actions=await _list_actions(ctx, run),
         can_reveal=can_read and "secrets" in ctx.user.permissions and _get_contents(redacted) != _get_contents(run),
     )
+
+
+async def _list_actions(ctx: RequestContext, run: Run) -> list[str]:
+    """Return the user's actions for a run. A dead letter that holds a key can be canceled."""
+    allowed = allowed_actions(ctx.user, run.state)
+    may_dismiss = run.state is RunState.DEAD_LETTERED and "cancel" in allowed_actions(ctx.user)
+    if may_dismiss and (await get_store(ctx.runtime).limits.order_status(run.id)).is_holding:
+        allowed.append("cancel")
+    return allowed
 
 
 def _describe_state(run: Run, status: str, messages: Sequence[str], resumptions: int) -> str | None:

@@ -1,0 +1,119 @@
+"""Keep a run's position in its `Ordered` key through operator actions.
+
+A run's position is the time at which it first became due, followed by the time and the
+sequence number of its insertion. It is recorded before the due time changes, which is
+when the run starts or an operator moves it. An operator's process may lack the job's
+declaration, so nothing here depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, FromClause, case, func, select, tuple_, update
+
+from actorjobs._jobs.partitions import HOLDS
+from actorjobs._model.claims import Settlement
+from actorjobs._model.run import BLOCKED_UNTIL, RunState
+from actorjobs._store.context import update_run
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import HAS_POSITION_SQL, OrderRank, as_indexed, runs
+from actorjobs._store.sql.rows import Row
+
+# If a run had attempts before it was ordered, a backoff may have replaced its due time.
+_FIRST_DUE_AT = case((runs.c.attempt == 0, runs.c.available_at), else_=runs.c.inserted_at)
+POSITION: dict[str, ColumnElement[Any]] = {
+    "order_at": func.coalesce(runs.c.order_at, _FIRST_DUE_AT),
+    "order_inserted_at": func.coalesce(runs.c.order_inserted_at, runs.c.inserted_at),
+    "insert_seq": runs.c.insert_seq,
+}
+"""The position of a run, whether or not it has been recorded."""
+
+START_SQL = f"""order_rank = {OrderRank.STARTED}, order_inserted_at = coalesce(order_inserted_at, inserted_at),
+  order_at = coalesce(order_at, CASE WHEN attempt = 1 THEN available_at ELSE inserted_at END)"""
+"""The assignments that record the position of a run that has just been claimed."""
+
+
+class OrderStatus(NamedTuple):
+    """The relation of a finished run to the other runs of its key."""
+
+    key: str | None
+    is_holding: bool
+    is_overtaken: bool
+
+
+def is_holding(table: FromClause = runs) -> ColumnElement[bool]:
+    """Build the SQL condition that a run is a dead letter that holds its key."""
+    rank = table.c.order_rank
+    return rank.is_not(None) & (rank == OrderRank.HOLDING.value) & (table.c.state == RunState.DEAD_LETTERED.value)
+
+
+def is_holder(row: Row) -> bool:
+    """Evaluate `is_holding` for a row."""
+    return bool(row["state"] == RunState.DEAD_LETTERED and row["order_rank"] == OrderRank.HOLDING)
+
+
+def _has_entered_order(now: datetime) -> ColumnElement[bool]:
+    return (POSITION["order_at"] <= now) & (runs.c.available_at < BLOCKED_UNTIL)
+
+
+def pin(connection: Connection, rows: Sequence[Row], now: datetime) -> None:
+    """Record the positions of locked runs whose due time is about to change.
+
+    A head that has started stays first, and a run that was never due has no position.
+    """
+    is_waiting = func.coalesce(runs.c.order_rank, OrderRank.WAITING.value) == OrderRank.WAITING.value
+    rank = case((is_waiting, OrderRank.PINNED.value), else_=runs.c.order_rank)
+    entered = update(runs).where(among(runs.c.id, [row["id"] for row in rows]), _has_entered_order(now))
+    connection.execute(entered.values(**POSITION, order_rank=rank))
+
+
+def pass_position(connection: Connection, old: Row, new_id: str, now: datetime) -> None:
+    """Give a new run the position of the run that it repeats, and end that run's hold."""
+    query = select(runs.c.order_key, *POSITION.values()).where(runs.c.id == old["id"], _has_entered_order(now))
+    for key, *position in connection.execute(query).all():
+        values = dict(zip(POSITION, position, strict=True))
+        values |= {"order_key": func.coalesce(runs.c.order_key, key), "order_rank": OrderRank.PINNED.value}
+        connection.execute(update(runs).where(runs.c.id == new_id, runs.c.available_at < BLOCKED_UNTIL).values(values))
+    if is_holder(old):
+        update_run(connection, old, order_rank=OrderRank.STARTED.value)
+
+
+def is_overtaken(connection: Connection, row: Row) -> bool:
+    """Return `True` if a later run of the same key has started."""
+    if not row["order_key"]:
+        return False
+    position = connection.execute(select(*POSITION.values()).where(runs.c.id == row["id"])).first()
+    if position is None:
+        return False
+    later = select(runs.c.id).where(
+        runs.c.namespace == row["namespace"],
+        runs.c.order_rank.in_([OrderRank.STARTED.value, OrderRank.HOLDING.value]),
+        runs.c.order_key == row["order_key"],
+        as_indexed(HAS_POSITION_SQL),
+        tuple_(*runs.c[*POSITION]) > tuple(position),
+    )
+    return connection.execute(later.limit(1)).first() is not None
+
+
+class HoldHook:
+    """The `SettleHook` that implements `Ordered(on_dead_letter="hold")`."""
+
+    def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
+        return [
+            item
+            for item in settlements
+            if item.decision.state is RunState.DEAD_LETTERED and HOLDS in item.claim.partition_key
+        ]
+
+    def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
+        dead_letters = update(runs).where(
+            among(runs.c.id, [item.claim.run_id for item in settled]),
+            runs.c.state == RunState.DEAD_LETTERED.value,
+            runs.c.order_key != "",
+            runs.c.replayed_as.is_(None),  # A stale settlement must not restore a hold.
+        )
+        connection.execute(dead_letters.values(**POSITION, order_rank=OrderRank.HOLDING.value))
+        return ()
