@@ -222,6 +222,7 @@ async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
             await batch.dispatch(work, "good")
     assert (await ended(runtime, batch)).state == "failed"
     await runtime.runs.retry(waiting.id)
+    await runtime.runs.reschedule_many(state="scheduled")
     assert (await ended(runtime, batch)).done == 1
 
 
@@ -309,6 +310,7 @@ async def test_retry_restores_dependents_canceled_with_run(runtime: aj.Runtime) 
     await runtime.batches.cancel(batch.id)
     assert (await after.run()).state == (await last.run()).state == "canceled"
     await runtime.batches.retry(batch.id)
+    await runtime.runs.reschedule_many(state="scheduled")
     assert await last.result(timeout=60) == "first, then more, then more"
     assert await after.result(timeout=60) == "all, then more"
     assert seen[-2:] == ["b.then", "b.finally_"]
@@ -529,6 +531,7 @@ async def test_a_canceled_run_keeps_its_attempts(runtime: aj.Runtime) -> None:
     run = await load.options(delay=3600).dispatch(0)
     await run.cancel()
     assert (await runtime.runs.retry(run.id)).max_attempts == 2
+    await runtime.runs.reschedule_many(state="scheduled")
     assert await run.result(timeout=60) == []
 
 

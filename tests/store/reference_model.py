@@ -205,7 +205,9 @@ class Ledger:
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state = advance(entry.state, Transition.REOPEN)
         entry.unique_key = get_unique_key(entry.envelope)
-        entry.available_at = now
+        if entry.available_at > now:
+            entry.state = RunState.SCHEDULED
+        entry.available_at = max(entry.available_at, now)
         entry.expires_at = None
         entry.seq += 1
         entry.max_attempts = max(entry.max_attempts, entry.failures + 1)

@@ -83,21 +83,20 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
         # `overlap=` must check the run that now does the schedule's work.
         statement = update(schedules).where(schedules.c.namespace == context.namespace, schedules.c.name == name)
         connection.execute(statement.values(last_run=dict(successors)[old_id]))
-    now = context.now(connection)
     failed: list[tuple[Row, Row]] = []
     for old_id, new_id in successors:
         old = find_current_holder(context, connection, old_id, same_payload=True)
         new = find_current_holder(context, connection, new_id)
         if old is not None and new is not None and old["id"] != new_id and RunState(old["state"]) in TERMINAL:
             update_run(connection, old, replayed_as=new_id)
-            if new["replay_of"] is not None or is_holder(old):
-                pass_position(connection, old, new_id, now)
             if RunState(old["state"]) in REOPENABLE:
                 failed.append((old, new))
     # Transfer only after all successors are linked. A transfer restores the dependents that
     # were canceled with the old run, such as later chain links, and a dependent that has its
     # own successor must stay canceled.
     for old, new in failed:
+        if new["replay_of"] is not None or is_holder(old):
+            pass_position(connection, old, new["id"], context.now(connection))
         unread = messages.c.recipient_id == old["id"], messages.c.state == MessageState.PENDING.value
         connection.execute(update(messages).where(*unread).values(recipient_id=new["id"]))
         transfer_batches(context, connection, old["id"], new["id"])
