@@ -31,7 +31,8 @@ from actorjobs._jobs.dispatch.batch import (
 )
 from actorjobs._jobs.dispatch.routing import current_effect_scope, current_tenant, require_step
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._jobs.options.unique import payload_digest
+from actorjobs._jobs.options.unique import omit_defaults, payload_digest
+from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
@@ -107,7 +108,9 @@ class Batches:
         signature = ""
         if handler is not None:
             calls = sorted(
-                (kind, envelope.job, fingerprint(envelope)) for kind, group in callbacks.items() for envelope in group
+                (kind, *_identify_callback(self._store, envelope))
+                for kind, group in callbacks.items()
+                for envelope in group
             )
             rounds = await self._load_rounds(handler)
             outer_id = None if outer is None else outer._first_id
@@ -499,7 +502,7 @@ class _PriorDispatches:
         if key in self._key_holders and _would_deduplicate(self._key_holders[key], envelope):
             return self._key_holders[key].id
         while await self._load_through(index):
-            if _matches_envelope(self._unmatched[index], envelope):
+            if _matches_envelope(self._store, self._unmatched[index], envelope):
                 run = self._unmatched.pop(index)
                 if (
                     envelope.idempotency_key is None
@@ -548,6 +551,13 @@ class _PriorDispatches:
         return original.id if isinstance(original, Run) and original.state in REOPENABLE else None
 
 
+def _identify_callback(store: Store, envelope: Envelope) -> tuple[str, str]:
+    """Return a name and a hash that survive a rename and a new optional field."""
+    job = store.cipher.jobs.get(envelope.job)
+    payload = omit_defaults(envelope.payload, {} if job is None else job.payload.optional_fields)
+    return store.jobs.names(envelope.job)[0], fingerprint(envelope, encode(payload))
+
+
 def _deduplication_key(envelope: Envelope) -> object:
     """Return the key that identifies duplicates, or `None` if they are allowed."""
     keys = envelope.idempotency_key, None if envelope.unique is None else unique_digest(envelope)
@@ -569,20 +579,26 @@ def _is_duplicate(run: Run, envelope: Envelope) -> bool:
     digest = unique_digest(envelope)
     return (
         digest is not None
-        and payload_digest(Unique.from_json(envelope.unique), run.payload, run.constructor_args) == digest
+        and run.version == envelope.version
+        and payload_digest(envelope.unique, run.version, run.payload, run.constructor_args) == digest
     )
 
 
-def _matches_envelope(run: Run, envelope: Envelope) -> bool:
+def _matches_envelope(store: Store, run: Run, envelope: Envelope) -> bool:
     """Return whether the run was dispatched from an equivalent envelope.
 
     The run's payload may have extra fields that came from a dependency's result.
     """
+    if run.job not in store.jobs.names(envelope.job) or envelope.tenant not in (None, run.tenant):
+        return False
+    job = store.cipher.jobs.get(envelope.job)
+    if run.version != envelope.version and (is_same := has_same_arguments(job, run, envelope)) is not None:
+        return is_same
     requested = decode(encode(envelope.payload))
     stored = run.payload
     if any(after.input_fields is not None for after in envelope.after) and isinstance(requested, dict | None):
         same_payload = isinstance(stored, dict) and (requested or {}).items() <= stored.items()
     else:
-        same_payload = requested == stored
-    same_job_and_tenant = run.job == envelope.job and envelope.tenant in (None, run.tenant)
-    return same_job_and_tenant and same_payload and run.constructor_args == envelope.constructor_args
+        optional = {} if job is None else job.payload.optional_fields
+        same_payload = requested == stored or omit_defaults(requested, optional) == omit_defaults(stored, optional)
+    return same_payload and run.constructor_args == envelope.constructor_args

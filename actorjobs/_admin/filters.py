@@ -29,7 +29,8 @@ class Criteria(TypedDict, total=False):
 
     Attributes:
         state: A state, or a sequence of states.
-        job: A job name. A trailing `*` matches a prefix, as in `"mail*"`.
+        job: A job name, which also matches the job's aliases. A trailing `*` matches a
+            prefix, as in `"mail*"`.
         jobs: Exact job names, any of which may match.
         queue: A queue name.
         queues: Exact queue names, any of which may match.

@@ -63,13 +63,13 @@ class Limits:
         *,
         concurrency: int | None = None,
         rate: int | None = None,
-        per: Duration = 1.0,
+        per: Duration | None = None,
         reason: str | None = None,
     ) -> LimitUsage:
         """Override the concurrency limit, the rate limit, or both for a key.
 
         An override replaces the limit of the same kind that the application declares.
-        At least one of `concurrency` and `rate` is required.
+        At least one of `concurrency`, `rate`, and `per` is required.
 
         Args:
             key: The limit key.
@@ -78,7 +78,8 @@ class Limits:
             rate: The maximum number of runs that may start per period, from 1 to
                 1,000,000. `None` keeps the current value.
             per: The period for `rate`, in seconds or as a `timedelta`, from 0.01
-                seconds to 31 days.
+                seconds to 31 days. `None` keeps the current period, or means one second
+                if the key has no rate limit.
             reason: An explanation to record with the change.
 
         Returns:
@@ -88,20 +89,37 @@ class Limits:
             InvalidOption: An argument is invalid, or no limit has this name.
             PolicyDenied: The policy denies the `pause` action for the key.
         """
-        if concurrency is None and rate is None:
+        if concurrency is None and rate is None and per is None:
             raise InvalidOption("No limit was given. Pass concurrency, rate, or both.")
         if concurrency is not None:
             concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
-        rate_limit = None
-        if rate is not None:
-            rate_limit = (
-                check_integer(rate, "rate", low=1, high=MAX_LIMIT),
-                seconds(per, "per", low=0.01, high=MAX_PERIOD),
-            )
+        rate_limit = None if rate is None and per is None else await self._complete_rate(key, rate, per)
         rule = Rule(concurrency=concurrency, rate=rate_limit)
         return await self._change(
             "set", key, lambda current: override_rule(current, rule), reason, suffix=f" to {rule}"
         )
+
+    async def _complete_rate(self, key: str, rate: int | None, per: Duration | None) -> tuple[int, float]:
+        """Validate a rate limit, taking an omitted part from the key's current limit."""
+        usages = await self._store.limits.usage([await self._authorize(key)]) if rate is None or per is None else ()
+        current_rate, current_per = next((usage.rule.rate for usage in usages if usage.rule.rate), (None, 1.0))
+        if rate is None and current_rate is None:
+            raise InvalidOption("Expected a rate with the period, because this key has no rate limit. Pass both.")
+        return (
+            check_integer(current_rate if rate is None else rate, "rate", low=1, high=MAX_LIMIT),
+            seconds(current_per if per is None else per, "per", low=0.01, high=MAX_PERIOD),
+        )
+
+    async def _authorize(self, key: str) -> str:
+        """Apply the policy to a key, and return the key under which its limit is stored."""
+        name, has_value, value = check_setting(key).partition("=")
+        if has_value and not value.startswith("#"):
+            key = limit_key(name, value)
+        await self._services.guard.limit(key)
+        original = await self._store.limits.find_original_key(key)
+        if original != key:
+            await self._services.guard.limit(original)
+        return original
 
     async def pause(self, key: str, *, reason: str | None = None) -> LimitUsage:
         """Stop starting runs with this key. Running runs continue.
@@ -172,10 +190,9 @@ class Limits:
             InvalidOption: No run could have this key.
         """
         check_strings(reason=reason)
-        name, has_value, value = check_setting(key).partition("=")
-        if has_value and not value.startswith("#"):
-            key = limit_key(name, value)
-        await self._services.guard.limit(key)
+        _, has_value, value = check_setting(key).partition("=")
+        key = await self._authorize(key)
+        name = limit_name(key)
         limit_names = {*DYNAMIC, *(limit_name(entry.key) for entry in await self._store.limits.usage(limit=10_000))}
         limit_names.update(limit_name(entry.key) for entry in await self._store.limits.settings())
         if name not in limit_names:

@@ -110,6 +110,8 @@ class Tail:
         job = self._where.job
         if job is not None and job.endswith("*"):
             job = summary.job if summary.job.startswith(job[:-1]) else job
+        elif job is not None and summary.job in self._store.jobs.names(job):
+            job = summary.job
         pairs = ((job, summary.job), (self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
         return all(expected is None or expected == actual for expected, actual in pairs)
 

@@ -39,8 +39,9 @@ from actorjobs._jobs.options.limits import (
     rule_from_json,
 )
 from actorjobs._jobs.options.queue import Queue
-from actorjobs._model.run import Envelope
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs._jobs.versions.payloads import convert_payload
+from actorjobs._model.run import RAW_VERSION, Envelope
+from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 
 logger = logging.getLogger("actorjobs.limits")
 
@@ -118,6 +119,12 @@ def limit_key(name: str, value: object) -> str:
     return f"{name}={_format_value(value)}"
 
 
+def original_key(key: str, originals: Mapping[str, str]) -> str:
+    """Return a limit key or name as it was before its job or field was renamed."""
+    name, separator, value = key.partition("=")
+    return originals.get(key) or originals.get(name, name) + separator + value
+
+
 class _State(NamedTuple):
     """The operators' overrides and the caches derived from them.
 
@@ -132,7 +139,9 @@ class _State(NamedTuple):
 class Partitions:
     """The limits declared in code, combined with the operators' overrides."""
 
-    def __init__(self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue]) -> None:
+    def __init__(
+        self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue], originals: Mapping[str, str] | None = None
+    ) -> None:
         """Collect the limits of the given jobs and queues.
 
         Raises:
@@ -141,6 +150,8 @@ class Partitions:
         """
         self._jobs = jobs
         self._queues = queues
+        self.originals = originals
+        """The original names of renamed limits, or `None` if the store was not read."""
         self.declared: dict[str, Rule] = {}
         self._adopted: dict[str, Rule] = {}
         """The limits published by newer workers, for keys this code does not declare."""
@@ -151,11 +162,15 @@ class Partitions:
         self._failing: set[str] = set()
         """The names of the `by=` functions whose failure this worker has logged."""
         self._job_keys = {
-            name: self._declare(job.limits, f"job={job.name}", f"job {job.name!r}", job.hidden_fields)
+            name: self._declare(job.limits, limit_key("job", job.name), f"job {job.name!r}", job.hidden_fields)
             for name, job in jobs.items()
             if job.limits or job.chunk
         }
-        self._chunk_names = {name: _name_chunk(job.name, job.chunk) for name, job in jobs.items() if job.chunk}
+        self._chunk_names = {
+            name: _name_chunk(self._original(limit_key("job", job.name)), job.chunk)
+            for name, job in jobs.items()
+            if job.chunk
+        }
         self._chunks = {chunk_name: jobs[name].chunk for name, chunk_name in self._chunk_names.items()}
         self._queue_keys = {
             name: self._declare(queue.limits, f"queue={name}", f"queue {name!r}")
@@ -174,17 +189,24 @@ class Partitions:
         """Whether any job or queue has limits or fair queueing."""
         self.job_names = jobs.keys()
         self.ordered_jobs = {
-            name: limit.key or f"job={job.name}" for name, job in jobs.items() if (limit := _find_ordered(job.limits))
+            name: self._original(limit.key or limit_key("job", job.name))
+            for name, job in jobs.items()
+            if (limit := _find_ordered(job.limits))
         }
         """The name of each ordered job's key."""
         self.ordered_queues = {
-            name: limit.key or f"queue={name}"
+            name: self._original(limit.key or f"queue={name}")
             for name, queue in queues.items()
             if (limit := _find_ordered(queue.limits))
         }
         self.queues_with_order = {*self.ordered_queues, *(jobs[name].queue for name in self.ordered_jobs)}
         self.has_order = bool(self.queues_with_order)
+        if self.ordered_jobs:  # A job that has moved to another queue can have runs in its former queue.
+            self.queues_with_order.update(queues)
         self._check_orders()
+
+    def _original(self, key: str) -> str:
+        return original_key(key, self.originals) if self.originals else key
 
     def _check_orders(self) -> None:
         """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
@@ -221,6 +243,12 @@ class Partitions:
             return _has_hold(self._jobs[job].limits)
         return queue in self.ordered_queues and _has_hold(self._queues[queue].limits)
 
+    def lacks_order_key(self, partition_key: str, job: str, queue: str) -> bool:
+        """Return `True` if the job is ordered, but a partition key has no order key of that name."""
+        name = self.order_name(job, queue)
+        key = parse_order_key(partition_key)
+        return name is not None and key not in ("", name) and limit_name(key or "") != name
+
     def _check_fields(self, queue: str, referenced: set[str]) -> None:
         """Raise `InvalidOption` if none of the queue's jobs has a referenced field."""
         job_fields = [job.payload.fields for job in self._jobs.values() if job.queue == queue]
@@ -236,7 +264,7 @@ class Partitions:
     ) -> tuple[_KeySpec, ...]:
         keys: dict[str, _KeySpec] = {}
         for limit in limits:
-            name = limit.key or default
+            name = self._original(limit.key or default)
             rule = limit_to_rule(limit)
             is_per_value = limit.by is not None
             if self._is_per_value.setdefault(name, is_per_value) != is_per_value or (
@@ -361,11 +389,30 @@ class Partitions:
             InvalidOption: A `by=` function failed.
         """
         is_due = not (envelope.delay or envelope.run_at or envelope.after)
-        # Workers assign the partition later if the run is not yet due or its job is not registered here.
+        # Workers assign the partition later if the run is not yet due or its keys are not known here.
         partition_key = self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
+        if partition_key and self._may_have_other_keys(envelope):
+            partition_key = ""
         if partition_key == envelope.partition_key:
             return envelope
         return envelope.model_copy(update={"partition_key": partition_key})
+
+    def _may_have_other_keys(self, envelope: Envelope) -> bool:
+        job = self._jobs[envelope.job]
+        return envelope.version > job.version or (self.originals is None and (job.version > 1 or bool(job.aliases)))
+
+    def needs_upcast(self, job: str, queue: str, version: int) -> bool:
+        """Return `True` if a run's partition key depends on a payload of an older version."""
+        return job in self._jobs and RAW_VERSION < version < self._jobs[job].version and self.reads_payload(job, queue)
+
+    def _upcast(self, run: Envelope) -> Envelope:
+        job = self._jobs[run.job]
+        try:
+            return run.model_copy(
+                update={"payload": convert_payload(job, run.payload, run.version), "version": job.version}
+            )
+        except PayloadInvalid:
+            return run  # Let the attempt report the error.
 
     def compute_key(self, run: Envelope, *, strict: bool = True) -> str:
         """Compute the partition key of a due run.
@@ -378,6 +425,8 @@ class Partitions:
         """
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
+        if self.needs_upcast(run.job, run.queue, run.version):
+            run = self._upcast(run)
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
         order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
         order_key = None
@@ -422,6 +471,8 @@ class Partitions:
             return False
         if (HOLDS in partition_key) != self._holds_key(job, queue):
             return False
+        if any(key != self._original(key) for key in parse_limit_keys(partition_key)):
+            return False
         return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
     def _declared_keys(self, job: str, queue: str) -> tuple[_KeySpec, ...]:
@@ -432,7 +483,7 @@ class Partitions:
         if not self._is_dynamic:
             return []
         values = {"tenant": tenant, "queue": queue, "job": job}
-        keys = {name: limit_key(name, value) for name, value in values.items() if value}
+        keys = {name: self._original(limit_key(name, value)) for name, value in values.items() if value}
         return [key for name, key in keys.items() if name in self.settings or key in self.settings]
 
     def _format_key(self, key: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:
@@ -484,8 +535,9 @@ class Partitions:
             raise InvalidOption(f"Could not compute a limit key for {run.job}: {name}() {reason}.") from None
 
 
-def _name_chunk(job: str, chunk: Chunk) -> str:
+def _name_chunk(job_key: str, chunk: Chunk) -> str:
     """Return a name that changes with `by=`, so that a deploy regroups the waiting runs."""
+    job = job_key.removeprefix("job=")
     return CHUNK + digest_value(f"{job} {getattr(chunk.by, '__name__', 'by') if callable(chunk.by) else chunk.by!r}")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
 from functools import cache, cached_property
 from inspect import Parameter, isclass
@@ -12,10 +12,12 @@ from typing import Annotated, Any, NotRequired, Required, TypeGuard, cast, get_a
 from pydantic import BaseModel, Field, GetCoreSchemaHandler, PydanticUserError, RootModel, TypeAdapter
 from pydantic.dataclasses import dataclass as pydantic_dataclass
 from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
 from typing_extensions import TypedDict, is_typeddict
 
 from actorjobs._codec import LIMITS, TypeCodec, encode_each
 from actorjobs._jobs.options.spec import Options
+from actorjobs._jobs.options.unique import digest_default
 from actorjobs._support.annotations import resolve_alias
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
@@ -75,14 +77,18 @@ class PartialPayloads:
             PayloadInvalid: A field is unknown or has an invalid value.
         """
         codec = self._codec(frozenset(values))
-        missing = [name for name in self._annotations if name not in values]
+        return codec.encode(codec.conform(dict(values)))[0], self.list_missing(values)
+
+    def list_missing(self, given: Collection[str]) -> tuple[str, ...]:
+        """Return the names of the other fields, with the markers described in `encode`."""
+        missing = [name for name in self._annotations if name not in given]
         required = [name for name in missing if name not in self._defaults]
         names = [*required, *(name for name in missing if name not in required)]
         if len(required) == 1 and _may_be_object(self._annotations[required[0]]):
             names[0] = f"*{required[0]}"
-        if values and names and not required:
+        if given and names and not required:
             names = ["", *names]
-        return codec.encode(codec.conform(dict(values)))[0], tuple(names)
+        return tuple(names)
 
     def annotation(self, name: str) -> Any:
         """Return the type of a field."""
@@ -138,6 +144,11 @@ class ModelPayload:
         }
         annotations = {name: info.rebuild_annotation() for name, info in fields.items()}
         return PartialPayloads(annotations, defaults, self.codec.limit)
+
+    @cached_property
+    def optional_fields(self) -> Mapping[str, str]:
+        """The digest of each field's default, by dotted path."""
+        return _digest_defaults(_find_defaults(self.codec.annotation, ""))
 
     def encode_partial(self, /, **values: Any) -> tuple[Any, tuple[str, ...]]:
         """Encode a subset of the fields. See `PartialPayloads.encode`.
@@ -208,6 +219,13 @@ class ParametersPayload:
         """The encoder for partial payloads."""
         annotations = {name: param.annotation for name, param in self._signature.parameters.items()}
         return PartialPayloads(annotations, self._defaults, self.codec.limit)
+
+    @cached_property
+    def optional_fields(self) -> Mapping[str, str]:
+        """The digest of the default of each parameter and nested field, by dotted path."""
+        parameters = self._signature.parameters
+        nested = (pair for name, param in parameters.items() for pair in _find_defaults(param.annotation, f"{name}."))
+        return _digest_defaults([*self._defaults.items(), *nested])
 
     def is_dict(self, name: str) -> bool:
         """Return `True` if the parameter is annotated as any `dict` or `Mapping`."""
@@ -298,6 +316,32 @@ class ParametersPayload:
                     # The codec puts `what` at the start of some messages and in the middle of others.
                     message = str(error)
                     raise InvalidOption(message[:1].upper() + message[1:]) from None
+
+
+def _find_defaults(annotation: Any, prefix: str, parents: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yield the path and default of each field in a type. List items share the list's path."""
+    annotation = resolve_alias(annotation)
+    if annotation in parents or get_origin(annotation) in (dict, Mapping):
+        return
+    parents = (*parents, annotation)
+    for name, info in _get_fields(annotation).items():
+        is_constant = info.default_factory in (list, dict, set, tuple)
+        yield prefix + name, info.get_default(call_default_factory=True) if is_constant else info.default
+        yield from _find_defaults(info.annotation, f"{prefix}{name}.", parents)
+    for part in get_args(annotation):
+        yield from _find_defaults(part, prefix, parents)
+
+
+def _digest_defaults(defaults: Iterable[tuple[str, Any]]) -> dict[str, str]:
+    """Hash the defaults, except those on which the members of a union disagree."""
+    digests: dict[str, str] = {}
+    for path, default in defaults:
+        try:
+            digest = digest_default(to_jsonable_python(default, by_alias=False))
+        except (TypeError, ValueError):  # The field has no constant default that is valid JSON.
+            digest = ""
+        digests[path] = digest if digests.get(path, digest) == digest else ""
+    return {path: digest for path, digest in digests.items() if digest}
 
 
 def no_repr_fields(annotation: Any) -> set[str]:

@@ -12,6 +12,8 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol
 
+import orjson
+
 from actorjobs._model.run import ErrorInfo
 
 MAX_MESSAGE_NAME_LENGTH = 100
@@ -281,6 +283,11 @@ def follows(later: Position, earlier: Position) -> bool:
 def is_followed(entry: Position, journal: Iterable[Position]) -> bool:
     """Return `True` if the handler has recorded anything after this entry's outcome."""
     return any(follows(other, entry) for other in journal)
+
+
+def effect_digest(content: object) -> str:
+    """Hash the content of a dispatch, message, or batch for its generated key."""
+    return sha256(orjson.dumps(content, default=repr, option=orjson.OPT_SORT_KEYS)).hexdigest()[:24]
 
 
 def step_digest(idempotency_key: str, step: str) -> str:

@@ -276,7 +276,7 @@ class RuntimeSession(Client):
         store = self.store = await self._new_store()
         closing.push_async_callback(store.close)
         await store.open(migrate=True if options.has_harness else None)
-        store.limits.partitions = self._registry.partitions
+        await self._register_jobs(worker=False)
         self.broker = open_notifier(self.settings, store=store, clock=options.clock, random=options.random)
         self.services = services = create_services(
             self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
@@ -330,6 +330,10 @@ class RuntimeSession(Client):
             settings.store_url, namespace=settings.namespace, clock=clock, inline=inline, cipher=cipher
         )
 
+    async def _register_jobs(self, *, worker: bool) -> None:
+        self._registry.use_original_keys(await self.store.jobs.register(worker=worker))
+        self.store.limits.partitions = self._registry.partitions
+
     def _new_metrics(self) -> RuntimeMetrics | None:
         meters = get_meters(self._options.meter_provider)
         if meters is None:
@@ -361,6 +365,7 @@ class RuntimeSession(Client):
         for name, reason in startup_errors.items():
             logger.error("Skipping %s: %s", name, reason)
         services = self.services
+        await self._register_jobs(worker=True)
         await self.store.workers.save_scripts()
         if self._metering is not None:
             await export_baseline(self._options.meter_provider)
@@ -380,7 +385,6 @@ class RuntimeSession(Client):
             schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in startup_errors
         ]
         declaration = await self.schedules._declare(schedules)  # pyright: ignore[reportPrivateUsage]
-        self.store.limits.partitions = self._registry.partitions
         options = WorkerOptions(
             queues=queues,
             metadata=build_worker_metadata(

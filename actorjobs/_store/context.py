@@ -45,6 +45,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
+from actorjobs._store.sql.job_histories import JobHistories
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import (
     OMITTED,
@@ -103,6 +104,7 @@ class StoreContext:
         self.partitions = Partitions({}, {})
         """The limits that this process applies."""
         self.scripts = ScriptResolver(namespace, self.dialect)
+        self.jobs = JobHistories(namespace, self.dialect, cipher.jobs)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
 

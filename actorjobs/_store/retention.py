@@ -40,6 +40,7 @@ from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs._store.workflows.batches import purge_batches
 from actorjobs._store.workflows.graph import is_active_parent, is_awaited
 from actorjobs._store.workflows.inbox import purge_messages
+from actorjobs._store.workflows.uniqueness import reinstate_superseded
 from actorjobs.errors import StorePermissionDenied
 
 DEAD_WORKER_RETENTION = timedelta(days=1)
@@ -90,7 +91,7 @@ class Retention(Repository):
             .with_for_update(skip_locked=True)
         )
         query = self._context.dialect.index_hint(overdue, runs, "actorjobs_runs_expiring")
-        rows = connection.execute(query).mappings().all()
+        rows = reinstate_superseded(connection, connection.execute(query).mappings().all())
         ids = [row["id"] for row in rows]
         if ids:
             values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}

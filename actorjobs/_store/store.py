@@ -43,6 +43,8 @@ from actorjobs._store.sql.database import Database, OnError
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema, read_identity
 from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.versions.registration import JobStore
+from actorjobs._store.versions.results import ResultVersionHook
 from actorjobs._store.workflows.admission import Admission
 from actorjobs._store.workflows.batches import BatchStore
 from actorjobs._store.workflows.dependencies import DependencyStore
@@ -108,8 +110,10 @@ class Store:
             user_transactions,
             claimer=claimer,
             hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook(), HoldHook()],
+            result_hook=ResultVersionHook(context),
             resolve_conflict=yield_to_newer_run,
         )
+        self.jobs = JobStore(context)
         self.workers = Workers(context)
         self.queues = QueueStore(context)
         self.depth = DepthStore(context)

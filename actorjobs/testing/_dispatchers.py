@@ -20,6 +20,7 @@ from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
+from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     Accepted,
@@ -36,7 +37,6 @@ from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
-from actorjobs._store.workflows.dependencies import merge_result
 from actorjobs._support.framework_hooks import find_open_transaction, find_sync_caller, share_test_transaction
 from actorjobs._support.text import plural
 from actorjobs._tasks import run_in_new_loop

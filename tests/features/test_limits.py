@@ -193,3 +193,15 @@ async def test_run_without_limits_starts_when_last_pause_is_lifted(sqlite_url: s
             await limits.resume(key)
             await harness.drain()
             assert (await run.run()).state == "succeeded"
+
+
+async def test_override_keeps_the_omitted_part_of_a_rate(make_runtime: MakeRuntime) -> None:
+    @aj.job("crm:quota", limits=aj.Rate(100, per=60, by="account"))
+    async def sync(account: int) -> None: ...
+
+    async with make_runtime(sync).client() as runtime:
+        assert (await runtime.limits.set("account=7", rate=50)).rule.rate == (50, 60)
+        assert (await runtime.limits.set("account=7", concurrency=1, per=30)).rule.rate == (50, 30)
+        with pytest.raises(aj.InvalidOption, match="has no rate limit"):
+            await runtime.limits.set("tenant=acme", per=30)
+        assert (await runtime.limits.set("tenant=acme", rate=5)).rule.rate == (5, 1)

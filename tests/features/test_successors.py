@@ -103,8 +103,8 @@ async def latest(name: str, text: str) -> str:
 
 @pytest.fixture(params=["sqlite_url", pytest.param("postgres_url", marks=pytest.mark.long)])
 def url(request: pytest.FixtureRequest) -> str:
-    store_url: str = request.getfixturevalue(request.param)
-    return store_url
+    any_url: str = request.getfixturevalue(request.param)
+    return any_url
 
 
 @pytest.fixture
@@ -567,3 +567,32 @@ async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime
         results = await asyncio.gather(*both, return_exceptions=True)
     assert aj.InvalidOption in map(type, results)
     assert [(await ended(runtime, batch)).state for batch in (first, second)] == ["succeeded"] * 2
+
+
+@pytest.mark.parametrize("action", ["cancel", "delete", "expire"])
+async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
+    any_url: str, clock: aj.VirtualClock, action: str
+) -> None:
+    @aj.job("reinstated:index", retry=aj.Retry(2, aj.Fixed(5)), unique=aj.Unique(while_="queued"))
+    async def index(ctx: aj.JobContext) -> None:
+        if ctx.attempt == 1:
+            await clock.sleep(120)
+            raise ConnectionError
+
+    @aj.job("reinstated:notify")
+    async def notify() -> None: ...
+
+    async with aj.Runtime(store=any_url, jobs=[index, notify], clock=clock) as runtime:
+        async with runtime.batch("index") as batch:
+            original = await batch.dispatch(index)
+        dependent = await notify.options(after=[original]).dispatch()
+        await clock.settle()
+        await runtime.queues.pause("default")
+        duplicate = await index.options(expires_in=10).dispatch()
+        if action != "expire":
+            await getattr(runtime.runs, action)(duplicate.id)
+        await clock.advance(100)
+        await runtime.queues.resume("default")
+        await clock.advance(60)
+        outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
+        assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3

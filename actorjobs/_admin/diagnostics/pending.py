@@ -21,6 +21,10 @@ PAGE_SIZE: Final = 200
 MAX_EXAMPLES: Final = 3
 MAX_GROUPS: Final = 1000
 MAX_UNCHECKED: Final = 10
+LOST_OVERRIDE: Final = (
+    "lost override: this version changes a limit key that an operator has paused or overridden. "
+    "Override the limit's name instead of a single key until the deploy is complete"
+)
 PENDING: Final = tuple(state for state in RunState if state not in TERMINAL)
 
 
@@ -74,6 +78,7 @@ async def check_pending(
     groups: dict[tuple[str, int, str], _Group] = {}
     checked = 0
     unchecked: dict[str, list[str]] = {}
+    escaping = await store.limits.find_escaping()
 
     @cache
     def get_step_types(job: str) -> StepTypes:
@@ -86,6 +91,8 @@ async def check_pending(
             if not get_step_types(run.job).find_codecs(step):
                 name = step.name if step.kind is StepKind.STEP else step.source or ""
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
+        if reason is None and run.id in escaping:
+            reason = LOST_OVERRIDE
         checked += 1
         if on_progress is not None and checked % PAGE_SIZE == 0:
             on_progress(checked)

@@ -83,14 +83,14 @@ def clear(key: Key, app_name: AppOption = None, as_json: JsonOption = False) -> 
     print_limits([with_client(app_name, lambda runtime: runtime.limits.clear(key))], as_json)
 
 
-def parse_rate(text: str | None) -> tuple[int | None, float]:
+def parse_rate(text: str | None) -> tuple[int | None, float | None]:
     """Parse a rate such as `10/s` into a number of runs and a period in seconds.
 
     Raises:
         InvalidOption: `text` is not a valid rate.
     """
     if text is None:
-        return None, 1.0
+        return None, None
     match = _RATE.fullmatch(text)
     if match is None:
         raise InvalidOption(

@@ -31,7 +31,7 @@ from actorjobs._jobs.options.spec import (
     check_text,
     envelope_fields,
 )
-from actorjobs._jobs.options.unique import unique_digest
+from actorjobs._jobs.options.unique import unique_digest, with_optional_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
 from actorjobs._model.journal import RunKey
@@ -458,6 +458,8 @@ class BaseDispatchable(Generic[R]):
             values["constructor_args"] = self._constructor_args
         if "tenant" in inherited and "tenant" not in overrides:
             check_tenant(inherited["tenant"])
+        if values.get("unique"):
+            values["unique"] = with_optional_fields(values["unique"], job.payload.optional_fields)
         envelope = Envelope(**values)
         envelope.model_fields_set.discard("traceparent")  # Not set by the user. See `with_inherited_trace`.
         if envelope.unique is not None and complete:

@@ -14,7 +14,6 @@ from itertools import count
 from typing import Any, TypeVar, cast
 
 import anyio
-import orjson
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.context import ContextInternals, checkpoint_codec
@@ -24,7 +23,7 @@ from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Fai
 from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
-from actorjobs._model.journal import GENERATED_KEY, Entry, step_digest
+from actorjobs._model.journal import GENERATED_KEY, Entry, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, Outcome
@@ -162,11 +161,13 @@ class StepTry:
         ctx = self.journal.ctx
         if not spans_checkpoints:  # A try that resumes from a checkpoint does not repeat the effects before it.
             content = (content, self.entry.checkpoint)
-        digest = sha256(orjson.dumps(content, default=repr, option=orjson.OPT_SORT_KEYS)).hexdigest()[:24]
+        digest = effect_digest(content)
         self._effects[digest] = self._effects.get(digest, 0) + 1
         step = step_digest(ContextInternals(ctx).idempotency_key, self.step.name)
         effect = f"{step}:{digest}:{self._effects[digest]}"
         shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        if not spans_checkpoints and self.entry.checkpoint is not None:
+            effect += f":{effect_digest(self.entry.checkpoint)}"  # `StepKeys` matches dispatches per checkpoint.
         return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
 
     async def checkpoint(self, state: dict[str, Any]) -> None:

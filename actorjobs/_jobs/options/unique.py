@@ -24,6 +24,9 @@ While: TypeAlias = Literal["active", "queued"]
 OnConflict: TypeAlias = Literal["return", "raise", "replace"]
 """The behavior of a dispatch that finds a duplicate. See `Unique`."""
 
+HASH_LENGTH: Final = 40
+"""The length of the part of a digest that depends on the payload."""
+
 _MAX_PERIOD: Final = 366 * 86400.0
 _MAX_FIELDS: Final = 20
 
@@ -135,6 +138,8 @@ class Unique:
         arguments = dict(cast("Mapping[str, Any]", data))
         arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
         arguments.pop("defaults", None)  # Added for chain links with a partial payload.
+        arguments.pop("optional", None)  # Added by `with_optional_fields`.
+        arguments.pop("superseded", None)  # Added by `supersede`.
         unknown = arguments.keys() - {"by", "while_", "period", "on_conflict", "max_wait"}
         if unknown:
             raise InvalidOption(
@@ -153,22 +158,60 @@ def check_unique_fields(rule: Unique, available: Iterable[str]) -> None:
             raise InvalidOption(f"unique refers to an unknown field {name!r}. Available fields: {listing}.")
 
 
-def payload_digest(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> str:
+def digest_default(value: Any) -> str:
+    """Hash a JSON value, because rules are stored unencrypted and a default may be secret."""
+    return sha256(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)).hexdigest()[:16]
+
+
+def with_optional_fields(config: Mapping[str, Any], optional: Mapping[str, str]) -> dict[str, Any]:
+    """Add the defaults of the compared fields to a serialized rule."""
+    # A field that has its default is left out of the digest, so the digest is the same
+    # in a release that lacks the field.
+    if config.get("by") is not None:
+        prefixes = tuple(f"{name}." for name in config["by"])
+        optional = {path: digest for path, digest in optional.items() if path.startswith(prefixes)}
+    return {**config, "optional": dict(optional)} if optional or "optional" in config else dict(config)
+
+
+def omit_defaults(value: Any, optional: Mapping[str, str], prefix: str = "") -> Any:
+    """Remove the fields that have their defaults from a JSON value."""
+    if optional and isinstance(value, list):
+        return [omit_defaults(item, optional, prefix) for item in cast("Iterable[Any]", value)]
+    if not optional or not isinstance(value, dict):
+        return value
+    return {
+        name: omit_defaults(item, optional, f"{prefix}{name}.")
+        for name, item in cast("dict[str, Any]", value).items()
+        if prefix + name not in optional or optional[prefix + name] != digest_default(item)
+    }
+
+
+def version_prefix(version: int) -> str:
+    """Return the start of a version's digests, by which an index finds other versions."""
+    return f"v{version:08x}" if version > 1 else ""
+
+
+def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constructor_args: Mapping[str, Any]) -> str:
     """Compute the digest that duplicate runs have in common.
 
     Args:
-        rule: The uniqueness rule.
+        config: The serialized uniqueness rule.
+        version: The version of the payload.
         payload: The payload as a JSON value.
         constructor_args: The constructor arguments as JSON values.
 
     Returns:
         40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
         `w` (`while_="active"`). With `period`, the store appends the number of the
-        current window, based on the database's clock.
+        current window, based on the database's clock. The `version_prefix` replaces
+        the first digits.
 
     Raises:
         InvalidOption: `by` refers to an unknown field.
     """
+    rule = Unique.from_json(config)
+    if isinstance(config.get("optional"), dict):
+        payload = omit_defaults(decode(encode(payload)), config["optional"])
     compared = decode(encode(_compared_values(rule, payload, constructor_args)))
     content = orjson.dumps(compared, option=orjson.OPT_SORT_KEYS)
     if rule.period is not None:
@@ -177,7 +220,8 @@ def payload_digest(rule: Unique, payload: Any, constructor_args: Mapping[str, An
         kind = "q"
     else:
         kind = "w"
-    return sha256(content).hexdigest()[:40] + kind
+    prefix = version_prefix(version)
+    return prefix + sha256(content).hexdigest()[len(prefix) : HASH_LENGTH] + kind
 
 
 def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> Any:
@@ -234,4 +278,8 @@ def unique_digest(envelope: Envelope) -> str | None:
             "idempotency_key= cannot be combined with on_conflict='replace', "
             "because repeating an old dispatch would overwrite a newer one."
         )
-    return None if envelope.after else payload_digest(rule, envelope.payload, envelope.constructor_args)
+    return (
+        None
+        if envelope.after
+        else payload_digest(envelope.unique, envelope.version, envelope.payload, envelope.constructor_args)
+    )

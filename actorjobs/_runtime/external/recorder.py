@@ -111,8 +111,7 @@ class JobRecorder:
             raise StoreUnavailable(f"Run {envelope.id} was deleted while a message was compared with it.") from None
         if run.missing_key is not None:
             raise missing_key_error(run.missing_key)
-        definition = self._registry.jobs.get(envelope.job)
-        if run.tenant != envelope.tenant or run.job not in (envelope.job, *(definition.aliases if definition else ())):
+        if run.tenant != envelope.tenant or run.job not in self._store.jobs.names(envelope.job):
             raise InvalidOption(
                 "The actorjobs-run-id header is the ID of a run of another job or tenant. Use a new ID."
             )

@@ -42,7 +42,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history, find_dispatcher_name
 from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor
-from actorjobs._store.sql.new_rows import fingerprint, is_same_payload
+from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
     Row,
@@ -53,11 +53,13 @@ from actorjobs._store.sql.rows import (
     row_to_summary,
     sanitize_row,
 )
+from actorjobs._store.versions.keys import is_repeated
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
 from actorjobs._store.workflows.rewind import end_sleeps, reopen_journals, rewind
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
+from actorjobs._store.workflows.uniqueness import reinstate_superseded
 from actorjobs._store.workflows.waits import find_deadlock
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
@@ -122,7 +124,8 @@ class RunStore(Repository):
         """Return the run with the envelope's ID, and whether their payloads match."""
         row = self._context.fetch_run_row(connection, envelope.id)
         [run] = self._context.load_runs(connection, [row])
-        return run, is_same_payload(row["fingerprint"] or fingerprint(row_to_envelope(row)), fingerprint(envelope))
+        holder = {**row, "fingerprint": row["fingerprint"] or fingerprint(row_to_envelope(row))}
+        return run, is_repeated(self._context, connection, holder, (envelope, {"fingerprint": fingerprint(envelope)}))
 
     @reads
     def dispatched_by(self, connection: Connection, run_id: str) -> str | None:
@@ -369,7 +372,7 @@ class RunStore(Repository):
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         advance(RunState(row["state"]), Transition.REOPEN)
-        rejected = changes.reopen(connection, [row], self._context.now(connection), reason, by)
+        rejected = changes.reopen(self._context, connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
         removed = rewind(connection, run_id, from_step)
@@ -391,7 +394,7 @@ class RunStore(Repository):
             missing or in the wrong state.
         """
         rows = [row for row in self._lock_rows(connection, run_ids) if RunState(row["state"]) in REOPENABLE]
-        rejected = changes.reopen(connection, rows, self._context.now(connection), reason, by)
+        rejected = changes.reopen(self._context, connection, rows, self._context.now(connection), reason, by)
         for row in rows:
             if row["id"] in rejected and row["batch"] is not None and row["replayed_as"] is None:
                 duplicate_id = rejected[row["id"]].run_id
@@ -455,7 +458,7 @@ class RunStore(Repository):
         """Reschedule waiting runs, and return the unique key conflicts by run ID."""
         now = self._context.now(connection)
         due = now if run_at is None else max(run_at.astimezone(UTC), now)
-        rejected = changes.reschedule(connection, rows, due, now, by)
+        rejected = changes.reschedule(self._context, connection, rows, due, now, by)
         OrderKeys(self._context).assign_pinned(connection, [row["id"] for row in rows])
         end_sleeps(connection, [row["id"] for row in rows if row["id"] not in rejected], due)
         return rejected
@@ -472,7 +475,7 @@ class RunStore(Repository):
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
             raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
-        count_deleted(connection, [row])
+        count_deleted(connection, reinstate_superseded(connection, [row]))
         seal_abandoned_batches(self._context, connection, [run_id])
         delete_runs(connection, [run_id])
 
@@ -489,7 +492,8 @@ class RunStore(Repository):
         """
         deletable = {row["id"]: row for row in self._lock_rows(connection, run_ids) if _may_be_deleted(row)}
         if deletable:
-            counted = [row for row in deletable.values() if fail_batches or row["state"] == RunState.SUCCEEDED]
+            rows = reinstate_superseded(connection, list(deletable.values()))
+            counted = [row for row in rows if fail_batches or row["state"] == RunState.SUCCEEDED]
             count_deleted(connection, counted)
             seal_abandoned_batches(self._context, connection, sorted(deletable))
             delete_runs(connection, sorted(deletable))

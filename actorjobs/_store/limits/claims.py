@@ -26,6 +26,7 @@ from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
 from actorjobs._store.limits.statements import PartitionSql, partial_envelope
+from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -93,6 +94,7 @@ class PartitionClaimer:
         self._locks = locks
         self._sql = PartitionSql(context.dialect, context.clock)
         self._versions = LimitVersions(context)
+        self._upcast_keys = UpcastKeys(context)
         self.ordering = Ordering(context, self._sql)
         self._pacing = context.pacing
         # An ordered claim may lock runs of other queues. A concurrent claim skips those
@@ -105,6 +107,7 @@ class PartitionClaimer:
         return request.partitioned
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
+        await self._upcast_keys.update_running()
         if not self._context.partitions.has_order:
             return await self._claim_due(request, owner)
         async with self._ordered_claim_lock:
@@ -134,7 +137,10 @@ class PartitionClaimer:
             KeysLocked: Timed out waiting for a key's lock.
             LimitsAdopted: A newer worker has limits that this claim did not apply.
         """
-        scan = self._scan(connection, request, owner, candidates)
+        current = self._versions.without_outdated_jobs(connection, request)
+        if current is not request and not current.jobs:
+            return ClaimResult(claims=())
+        scan = self._scan(connection, current, owner, candidates)
         if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
             return self._sweep(scan, ClaimResult(claims=()))  # The unpartitioned claim reports the next due time.
         locked = self._lock_keys(scan)
@@ -345,19 +351,24 @@ class PartitionClaimer:
         """Release and reassign runs whose limits changed, and return the rest."""
         kinds = {(claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in claims}
         stale = {kind for kind in kinds if not self._context.partitions.is_current(*kind)}
+        outdated = self._upcast_keys.find_outdated(claims)
+        stale.update((claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in outdated)
         if stale:
             newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
-        self.ordering.keys.needs_backfill |= any(
-            parse_order_key(partition_key) is None and self._context.partitions.order_name(job, queue)
+        # A run with the wrong order key may belong ahead of any other run in this claim.
+        changes_order = any(parse_order_key(claim.partition_key) for claim in outdated) or any(
+            self._context.partitions.lacks_order_key(partition_key, job, queue)
             for partition_key, job, queue, _ in stale
         )
+        self.ordering.keys.needs_backfill |= changes_order
         moved = {
             run.run_id
             for claim in claims
             if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
+            or (changes_order and parse_order_key(claim.partition_key))
             for run in (claim, *claim.followers)
         }
         self._sql.undo_claim(scan.connection, sorted(moved))

@@ -6,19 +6,21 @@ The limits are enforced in `claims.py`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, update
 
-from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
-from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
+from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
+from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
+from actorjobs._jobs.versions.history import map_original_keys
 from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
+from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.records import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
@@ -64,21 +66,28 @@ class LimitStore(Repository):
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys.
         """
-        conditions = limit_settings.c.namespace == self._context.namespace, limit_settings.c.name == key
         before = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
         rule = change(before.get(key, Rule()))
         if resume:
             _close_breakers(connection, self._context.namespace, key)
-        connection.execute(delete(limit_settings).where(*conditions))
-        if rule != Rule():
-            text = orjson.dumps(rule_to_json(rule)).decode()
-            values = {"namespace": self._context.namespace, "name": key, "rule": text, "reason": sanitize_text(reason)}
-            connection.execute(insert(limit_settings).values(values))
+        _save_setting(connection, self._context.namespace, key, rule, reason)
+
+    @reads
+    def find_original_key(self, connection: Connection, key: str) -> str:
+        """Return the key that a limit had before its job or field was renamed."""
+        return original_key(key, map_original_keys(self._context.jobs.load(connection).values()))
 
     @reads
     def settings(self, connection: Connection) -> Sequence[LimitSetting]:
         """Return the overrides, sorted by key."""
         return load_settings(connection, self._context.namespace)
+
+    @reads
+    def find_escaping(self, connection: Connection) -> Collection[str]:
+        """Return the IDs of the waiting runs that an upcast would take out of an override."""
+        settings = load_settings(connection, self._context.namespace)
+        keys = {setting.key for setting in settings if "=" in setting.key and limit_name(setting.key) not in DYNAMIC}
+        return UpcastKeys(self._context).find_escaping(connection, keys) if keys else ()
 
     async def usage(
         self, keys: Collection[str] | None = None, *, limit: int = 100, before: str | None = None
@@ -126,6 +135,28 @@ class LimitStore(Repository):
             lambda connection: compute_usage(connection, self._context, keys, Counter())
         )
         return [usage for usage in usages if usage.is_full]
+
+
+def _save_setting(connection: Connection, namespace: str, key: str, rule: Rule, reason: str | None) -> None:
+    connection.execute(
+        delete(limit_settings).where(limit_settings.c.namespace == namespace, limit_settings.c.name == key)
+    )
+    if rule != Rule():
+        text = orjson.dumps(rule_to_json(rule)).decode()
+        values = {"namespace": namespace, "name": key, "rule": text, "reason": sanitize_text(reason)}
+        connection.execute(insert(limit_settings).values(values))
+
+
+def move_settings(connection: Connection, namespace: str, originals: Mapping[str, str]) -> None:
+    """Move overrides that were set under a name before it was known to be an alias."""
+    settings = load_settings(connection, namespace)
+    rules = {setting.key: setting.rule for setting in settings}
+    for setting in settings:
+        key = original_key(setting.key, originals)
+        if key != setting.key:
+            rules[key] = override_rule(setting.rule, rules.get(key))
+            _save_setting(connection, namespace, setting.key, Rule(), None)
+            _save_setting(connection, namespace, key, rules[key], setting.reason)
 
 
 def _close_breakers(connection: Connection, namespace: str, key: str) -> None:

@@ -228,6 +228,7 @@ runs = Table(
     Column("forgiven_losses", Integer, nullable=False, server_default="0"),
     Column("order_at", UtcDateTime),
     Column("order_inserted_at", UtcDateTime),
+    Column("result_version", Integer),  # The version of the job that returned `result`, if it is not `version`.
 )
 
 
@@ -451,6 +452,7 @@ dependencies = Table(
     Column("depends_on_id", Uuid, primary_key=True),
     Column("dependent_id", Uuid, primary_key=True),
     Column("input_fields", LongText),
+    Column("source_version", Integer),  # The version of the upstream job that the link was dispatched with.
     Index("actorjobs_dependencies_dependent", "dependent_id"),
 )
 """The dependencies of runs and batches.
@@ -533,8 +535,14 @@ jobs = Table(
     Column("namespace", ShortText(64), primary_key=True),
     Column("name", ShortText(128), primary_key=True),
     Column("script", LongText, nullable=False),
+    Column("original_name", ShortText(128)),
+    Column("history", LongText),
 )
-"""The import path of each job's handler, according to the worker that started last."""
+"""The import path of each job's handler, according to the worker that started last.
+
+The rows for all names of a job have the same `history`, which is a `JobHistory`.
+`original_name` is set only if the job has more than one name.
+"""
 
 queues = Table(
     "actorjobs_queues",

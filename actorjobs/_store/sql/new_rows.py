@@ -177,8 +177,12 @@ def is_same_payload(first: str, second: str) -> bool:
     """
     first_stored, _, first_sent = first.partition(":")
     second_stored, _, second_sent = second.partition(":")
-    has_same_format = bool(first_sent) and first_sent[:1] == second_sent[:1]
-    return first_sent == second_sent if has_same_format else first_stored == second_stored
+    return first_sent == second_sent if has_same_body_format(first, second) else first_stored == second_stored
+
+
+def has_same_body_format(first: str, second: str) -> bool:
+    """Return `True` if two fingerprints came from job messages of the same format."""
+    return ":" in first and first.partition(":")[2][:1] == second.partition(":")[2][:1]
 
 
 def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:

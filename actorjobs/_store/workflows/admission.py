@@ -20,8 +20,10 @@ from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, already_insert
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
-from actorjobs._store.sql.new_rows import NewRows, NewRun, is_same_payload
+from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
+from actorjobs._store.versions.keys import find_held_under_aliases, is_repeated, prepare_keys, same_job_and_tenant
+from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.new_dependencies import (
     as_blocked,
@@ -37,7 +39,6 @@ from actorjobs._store.workflows.uniqueness import (
     is_unique_while_queued,
     lock_started_duplicates,
     replace,
-    same_job_and_tenant,
     supersede,
 )
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, StoreUnavailable
@@ -156,11 +157,14 @@ class Admission:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
+        self._step_keys = StepKeys(context)
 
     def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
         return any(any(_REFERENCES(envelope)) for envelope in envelopes)
 
     def is_needed_without_conflict(self, envelope: Envelope) -> bool:
+        if envelope.idempotency_key and (has_content_key(envelope) or len(self._context.jobs.names(envelope.job)) > 1):
+            return True
         return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
     def lock_timeout(self, envelope: Envelope) -> float | None:
@@ -179,14 +183,30 @@ class Admission:
 
         result = _Result(self._context, connection)
         with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_LOCK_TIMEOUT):
+            results = {} if uniform else self._follow_releases(connection, valid, result)
+            valid = {index: new for index, new in valid.items() if index not in results}
             lock_started_duplicates(self._context, connection, valid.values())
-            results = self._insert(connection, valid, result, uniform=uniform, share_lookups=not has_references)
+            results |= self._insert(connection, valid, result, uniform=uniform, share_lookups=not has_references)
 
         gone = StoreUnavailable(CONFLICT_VANISHED)
         result.results = [row if isinstance(row, Exception) else results.get(i, gone) for i, row in enumerate(rows)]
         if has_references:
             result.dependents = [(envelopes[index], outcome) for index, outcome in results.items()]
         return result
+
+    def _follow_releases(
+        self, connection: Connection, valid: dict[int, NewRun], result: _Result
+    ) -> dict[int, Accepted | Exception]:
+        """Adapt the keys to the runs of other releases, and resolve the runs that cannot be inserted."""
+        errors = prepare_keys(self._context, connection, valid.values())
+        errors |= self._step_keys.reuse(connection, valid)
+        return {
+            index: self._resolve_id(connection, new, result)
+            or self._resolve_unique(connection, new, result)
+            or errors[new[1]["id"]]
+            for index, new in (valid.items() if errors else ())
+            if new[1]["id"] in errors
+        }
 
     def _validate(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows
@@ -222,8 +242,7 @@ class Admission:
             pending = [index for index in valid if index not in results]
             if not pending:
                 break
-            new_runs = [valid[index] for index in pending]
-            inserted = self._context.add_runs(connection, self._context.namespace, new_runs, uniform=uniform)
+            inserted = self._add_runs(connection, {index: valid[index] for index in pending}, uniform=uniform)
             # Handle the inserted runs before the conflicts, because a replay inherits
             # the key of the run it repeats.
             for index, is_new in sorted(zip(pending, inserted, strict=True), key=itemgetter(1), reverse=True):
@@ -242,6 +261,14 @@ class Admission:
             if attempt and len(valid) > 1:
                 self._align_timestamps(connection, results.values())
         return results
+
+    def _add_runs(self, connection: Connection, new: Mapping[int, NewRun], *, uniform: bool) -> list[bool]:
+        """Insert the runs whose keys are free, and return whether each was inserted."""
+        context = self._context
+        held = set[int]() if uniform else find_held_under_aliases(context, connection, new)
+        free = [run for index, run in new.items() if index not in held]
+        inserted = iter(context.add_runs(connection, context.namespace, free, uniform=uniform) if free else ())
+        return [index not in held and next(inserted) for index in new]
 
     def _align_timestamps(self, connection: Connection, results: Iterable[Accepted | Exception]) -> None:
         """Give the new runs one timestamp, so that a retried insert keeps its list position."""
@@ -269,7 +296,7 @@ class Admission:
         if envelope.idempotency_key is None:
             return None
         is_holder = runs.c.idempotency_key == envelope.idempotency_key
-        columns = (runs.c[name] for name in ("id", "state", "attempt", "fingerprint", "key_expires_at"))
+        columns = (runs.c[name] for name in ("id", "state", "attempt", "version", "fingerprint", "key_expires_at"))
         query = select(*columns).where(*same_job_and_tenant(self._context, envelope), is_holder)
         holder = self._context.fetch_one(connection, self._context.dialect.read_latest(query))
         if holder is None:
@@ -295,10 +322,12 @@ class Admission:
         fingerprint = holder["fingerprint"] or ""
         if is_encrypted(fingerprint):
             return missing_key_error(parse_key_id(fingerprint))
-        if not is_same_payload(fingerprint, new[1]["fingerprint"]):
+        if not is_repeated(self._context, connection, holder, new):
+            difference = "a different payload. Use a new key for new work"
+            if holder["version"] > envelope.version:
+                difference = f"the newer version {holder['version']}. Repeat the dispatch with that version"
             return IdempotencyConflict(
-                f"The idempotency key is already used by run {holder['id']} of {envelope.job}, which has a different "
-                "payload. Use a new key for new work.",
+                f"The idempotency key is already used by run {holder['id']} of {envelope.job}, which has {difference}.",
                 run_id=holder["id"],
             )
         return Accepted(run_id=current["id"], existing=True)
@@ -306,7 +335,7 @@ class Admission:
     def _resolve_unique(self, connection: Connection, new: NewRun, result: _Result) -> Accepted | Exception | None:
         """Resolve to the duplicate of a unique run, as `on_conflict` specifies."""
         envelope = new[0]
-        if envelope.unique is None:
+        if new[1]["unique_digest"] is None:
             return None
         unique = Unique.from_json(envelope.unique)
         duplicate = find_duplicate(self._context, connection, new, lock=unique.on_conflict == "replace")

@@ -16,9 +16,8 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from itertools import groupby
-from typing import Any, TypeAlias, cast
+from typing import Any, NamedTuple, TypeAlias
 
-import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
@@ -31,6 +30,7 @@ from actorjobs._store.records import Dependency, RunSummary, UnblockResult
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.rows import Row, row_to_summary
+from actorjobs._store.versions.results import complete_link, set_link_version
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import (
     find_next_actions,
@@ -51,7 +51,7 @@ from actorjobs._store.workflows.inbox import adopt_messages
 from actorjobs._store.workflows.successors import find_current_holder, restore_dependents, substitute
 from actorjobs._store.workflows.uniqueness import start_unique
 from actorjobs._store.workflows.wakeups import signal_waits
-from actorjobs.errors import ActorJobsError
+from actorjobs.errors import ActorJobsError, PayloadInvalid, RunStateConflict
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 """The IDs of the blocked runs and of the batches that may be able to advance."""
@@ -194,22 +194,24 @@ class DependencyStore(Repository):
                 decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
             missing = _find_missing_inputs(connection, [run_id for run_id, reason in decisions.items() if not reason])
             decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in missing}
-            payloads, undecryptable, oversized = _merge_payloads(
+            payloads, versions, deferred, rejected = _merge_payloads(
                 self._context, connection, [run_id for run_id in decisions if not decisions[run_id]]
             )
-            skipped = undecryptable.union(oversized)
+            skipped = deferred.union(rejected)
             decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in skipped}
             decisions |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
             # Read the time last, so that it is not earlier than any change observed above.
             now = self._context.now(connection)
             free = [run_id for run_id, reason in decisions.items() if reason is None]
             ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
-            canceled = _start_unique(self._context, connection, free, payloads, now)
+            canceled = _start_unique(self._context, connection, free, payloads, versions, now)
+            for run_id in versions.keys() & free:
+                set_link_version(connection, run_id, versions[run_id])
             due = _start(connection, free, payloads, now)
             canceled += _cancel(connection, {run_id: reason for run_id, reason in decisions.items() if reason}, now)
-            failed = _fail(connection, missing | oversized, now)
+            failed = _fail(connection, missing | rejected, now)
             taken, called = perform_actions(self._context, connection, actions)
-            if not (decisions or failed or taken):  # Everything was left to other processes.
+            if not (due or canceled or failed or taken):  # Everything was left to other processes.
                 return UnblockResult()
             return UnblockResult(
                 due=due,
@@ -378,7 +380,12 @@ def _start(
 
 
 def _start_unique(
-    context: StoreContext, connection: Connection, run_ids: list[str], payloads: Mapping[str, str | None], now: datetime
+    context: StoreContext,
+    connection: Connection,
+    run_ids: list[str],
+    payloads: Mapping[str, str | None],
+    versions: Mapping[str, int],
+    now: datetime,
 ) -> list[RunSummary]:
     """Acquire the unique keys of the unique runs in `run_ids`.
 
@@ -393,8 +400,12 @@ def _start_unique(
     canceled: list[RunSummary] = []
     for row in rows:
         try:
-            duplicate = start_unique(context, connection, row, payloads.get(row["id"]), now)
+            converted = {**row, "version": versions.get(row["id"], row["version"])}
+            duplicate = start_unique(context, connection, converted, payloads.get(row["id"]), now)
             reason = None if duplicate is None else f"duplicate of run {duplicate['id']}, which does the work instead"
+        except RunStateConflict:  # Leave the run to a process with a newer version.
+            run_ids.remove(row["id"])
+            continue
         except ActorJobsError as error:
             duplicate = None
             reason = f"its unique key could not be acquired: {error}"
@@ -428,7 +439,7 @@ def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict
 
 
 def _fail(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Dead-letter runs whose input is missing or too large.
+    """Dead-letter runs whose input is missing or unusable.
 
     The runs keep their dependency, so a retry checks the input again.
     """
@@ -438,18 +449,21 @@ def _fail(connection: Connection, reasons: Mapping[str, str], now: datetime) -> 
     return [replace(row_to_summary(row), state=RunState.DEAD_LETTERED) for row in rows]
 
 
-def _merge_payloads(
-    context: StoreContext, connection: Connection, run_ids: Sequence[str]
-) -> tuple[dict[str, str | None], set[str], dict[str, str]]:
-    """Merge the results of dependencies into the payloads of the runs that take them.
+class _Inputs(NamedTuple):
+    """The outcome of merging results into payloads, by run ID."""
 
-    Returns:
-        Three values. The first maps each run ID to its new payload in stored form, or
-            to `None` if the payload or the result is corrupt. The second has the IDs of
-            the runs that are left to other processes because this process lacks an
-            encryption key. The third maps each run whose payload would exceed its
-            `max_size` to the reason why it fails.
-    """
+    payloads: dict[str, str | None]
+    """The new payloads in stored form, or `None` if the payload or the result is corrupt."""
+    versions: dict[str, int]
+    """The versions of the payloads that were converted."""
+    deferred: set[str]
+    """The runs that need an encryption key or a version that this process lacks."""
+    rejected: dict[str, str]
+    """The reasons why runs cannot take their input."""
+
+
+def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequence[str]) -> _Inputs:
+    """Merge the results of dependencies into the payloads of the runs that take them."""
     query = (
         select(
             dependencies.c.dependent_id,
@@ -457,6 +471,11 @@ def _merge_payloads(
             dependencies.c.input_fields,
             runs.c.job,
             runs.c.payload,
+            runs.c.version,
+            dependencies.c.source_version,
+            upstream_runs.c.job.label("upstream_job"),
+            upstream_runs.c.version.label("upstream_version"),
+            upstream_runs.c.result_version,
             upstream_runs.c.result,
         )
         .join(runs, runs.c.id == dependencies.c.dependent_id)
@@ -466,59 +485,40 @@ def _merge_payloads(
             or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)),
         )
     )
-    payloads: dict[str, str | None] = {}
-    undecryptable: set[str] = set()
-    oversized: dict[str, str] = {}
+    inputs = _Inputs({}, {}, set(), {})
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
     for row in context.fetch_all(connection, query, owners=owners) if run_ids else ():
         run_id = row["dependent_id"]
         if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
-            undecryptable.add(run_id)
+            inputs.deferred.add(run_id)
         elif row["input_fields"] is not None:
             try:
-                payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
-            except (TypeError, ValueError):
-                payloads[run_id] = None
+                completed = complete_link(context, connection, row)
+            except PayloadInvalid as error:
+                inputs.rejected[run_id] = (
+                    f"it cannot safely take the result of run {row['depends_on_id']} from another release, because "
+                    f"{error}. Replay this run with a complete payload"
+                )
                 continue
+            except (TypeError, ValueError):
+                inputs.payloads[run_id] = None
+                continue
+            if completed is None:
+                inputs.deferred.add(run_id)
+                continue
+            payload, version = completed
+            if version != row["version"]:
+                inputs.versions[run_id] = version
             definition = context.cipher.jobs.get(row["job"])
             limit = MAX_SIZE if definition is None else definition.max_size
             if (size := len(payload.encode())) > limit:
-                oversized[run_id] = (
+                inputs.rejected[run_id] = (
                     f"its payload would be {size:,} bytes with the result of run {row['depends_on_id']}, but the "
                     f"limit is {limit:,}. Raise the max_size= of {row['job']} (up to 4 MiB), then retry this run"
                 )
             else:
-                payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
-    return payloads, undecryptable, oversized
-
-
-def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
-    """Merge the previous chain link's result into a payload. Both are JSON text.
-
-    `input_fields` selects what is merged:
-    - A string: that field receives the whole result.
-    - An empty list: the result replaces the payload.
-    - A list of names: those fields are copied from the result. A result that is not an
-      object goes into the first field, unless that field's name is "". If the first
-      name has the prefix "*", a result that is an object without that field also goes
-      into the first field.
-
-    Fields that are already in the payload take precedence.
-    """
-    if not input_fields:
-        return result or "null"
-    value: Any = orjson.loads(result or "null")
-    if isinstance(input_fields, str):
-        taken = {input_fields: value}
-    else:
-        first = input_fields[0].removeprefix("*")
-        fields: dict[str, Any] = {first: value}
-        if isinstance(value, dict | None):
-            fields = cast("dict[str, Any]", value or {})
-        if value is not None and input_fields[0] != first and first not in fields:
-            fields = {first: value}
-        taken = {name: fields[name] for name in (first, *input_fields[1:]) if name and name in fields}
-    return orjson.dumps(taken | (orjson.loads(payload) or {})).decode()
+                inputs.payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
+    return inputs
 
 
 def _cancel(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:

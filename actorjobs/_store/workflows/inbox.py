@@ -22,6 +22,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.job_histories import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import BATCH_SIZE
@@ -168,7 +169,7 @@ def _find_by_key(context: StoreContext, connection: Connection, address: RunKey,
         runs.c.namespace == context.namespace,
         runs.c.idempotency_key == address.key,
         runs.c.tenant == (address.tenant or ""),
-        runs.c.job.in_([address.job, *aliases]),
+        or_(runs.c.job.in_([address.job, *aliases]), is_other_name(context.namespace, address.job)),
         or_(runs.c.key_expires_at.is_(None), runs.c.key_expires_at > context.dialect.now_in_sql()),
     )
     return max(connection.execute(query).scalars(), default=None)
@@ -279,7 +280,8 @@ def _select_early(context: StoreContext) -> Select[Any, Any, Any, Any]:
     """Select the early messages whose keys now belong to runs, oldest first."""
     now = context.dialect.now_in_sql()
     has_key = and_(
-        *(runs.c[name] == messages.c[name] for name in ("namespace", "tenant", "job")),
+        *(runs.c[name] == messages.c[name] for name in ("namespace", "tenant")),
+        or_(runs.c.job == messages.c.job, is_other_name(context.namespace, messages.c.job)),
         runs.c.idempotency_key == messages.c.run_key,
         or_(runs.c.key_expires_at.is_(None), runs.c.key_expires_at > now),
     )

@@ -16,10 +16,12 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row
+from actorjobs._store.versions.keys import same_job_and_tenant
+from actorjobs._store.versions.results import find_source_versions
 from actorjobs._store.workflows.batches import check_batches_open
 from actorjobs._store.workflows.graph import find_transitive_dependents
 from actorjobs._store.workflows.successors import add_to_batch, find_current_holder
-from actorjobs._store.workflows.uniqueness import find_duplicate, same_job_and_tenant
+from actorjobs._store.workflows.uniqueness import find_duplicate
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStateConflict
 
 
@@ -217,8 +219,14 @@ def record_dependencies(
         for after in envelope.after
     }
     if input_fields:
+        versions = find_source_versions(connection, accepted)
         rows = [
-            {"depends_on_id": depends_on_id, "dependent_id": run_id, "input_fields": fields}
+            {
+                "depends_on_id": depends_on_id,
+                "dependent_id": run_id,
+                "input_fields": fields,
+                "source_version": versions.get(run_id) if fields else None,
+            }
             for (depends_on_id, run_id), fields in input_fields.items()
         ]
         connection.execute(insert(dependencies), rows)

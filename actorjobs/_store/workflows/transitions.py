@@ -10,20 +10,24 @@ from sqlalchemy import Connection, bindparam, select, update
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._jobs.options.unique import Unique, payload_digest
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
-from actorjobs._store.context import finished_digest, record_event, sanitize_text
+from actorjobs._store.context import StoreContext, finished_digest, record_event, sanitize_text
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
-from actorjobs._store.sql.rows import Row, from_json
+from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
-from actorjobs._store.workflows.uniqueness import acquire_unique_key
+from actorjobs._store.workflows.uniqueness import (
+    acquire_unique_key,
+    find_holder,
+    prepare_unique_key,
+    reinstate_superseded,
+)
 from actorjobs._store.workflows.wakeups import wake
-from actorjobs.errors import DuplicateRun
+from actorjobs.errors import DuplicateRun, RunStateConflict
 
 
 def cancel(
@@ -49,6 +53,7 @@ def cancel(
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
     if finished:
+        finished = reinstate_superseded(connection, finished)
         _finish(connection, finished, RunState.CANCELED, now, reason, by)
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
@@ -80,7 +85,12 @@ def _finish(
 
 
 def reopen(
-    connection: Connection, rows: Sequence[Row], now: datetime, reason: str | None, by: str | None
+    context: StoreContext,
+    connection: Connection,
+    rows: Sequence[Row],
+    now: datetime,
+    reason: str | None,
+    by: str | None,
 ) -> dict[str, DuplicateRun]:
     """Give finished runs another attempt.
 
@@ -101,7 +111,7 @@ def reopen(
         _change_all(connection, plain, **reopened_values(now))
     unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in blocked]
     for row in unique:
-        duplicate = reacquire_unique_key(connection, row, **reopened_values(now))
+        duplicate = reacquire_unique_key(context, connection, row, **reopened_values(now))
         if duplicate is not None:
             rejected[row["id"]] = duplicate
     done = [row for row in rows if row["id"] not in rejected]
@@ -131,7 +141,7 @@ def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) 
 
 
 def reschedule(
-    connection: Connection, rows: Sequence[Row], due: datetime, now: datetime, by: str | None
+    context: StoreContext, connection: Connection, rows: Sequence[Row], due: datetime, now: datetime, by: str | None
 ) -> dict[str, DuplicateRun]:
     """Change the due time of waiting runs.
 
@@ -148,7 +158,7 @@ def reschedule(
         values = {"state": state.value, "available_at": due, "partition_key": "", "seq": runs.c.seq + 1}
         displaced = [row for row in group if row["uniqueness_config"] is not None and row["unique_digest"] is None]
         for row in displaced:
-            duplicate = reacquire_unique_key(connection, row, **values)
+            duplicate = reacquire_unique_key(context, connection, row, **values)
             if duplicate is not None:
                 rejected[row["id"]] = duplicate
         plain = [row for row in group if row not in displaced]
@@ -182,7 +192,7 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
     connection.execute(update(runs).where(runs.c.id.in_([row["id"] for row in rows])).values(**values))
 
 
-def reacquire_unique_key(connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
+def reacquire_unique_key(context: StoreContext, connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
     """Update a unique run and give it its unique key again.
 
     Returns:
@@ -190,18 +200,18 @@ def reacquire_unique_key(connection: Connection, row: Row, **values: Any) -> Dup
     """
     check_decrypted(row["payload"], row["constructor_args"])
     config = decode(row["uniqueness_config"])
-    base_digest = payload_digest(
-        Unique.from_json(config), decode(row["payload"]), from_json(row["constructor_args"]) or {}
-    )
+    try:
+        base_digest = prepare_unique_key(context, connection, row, row["payload"])[1]["unique_digest"]
+    except RunStateConflict as error:
+        return DuplicateRun(str(error), run_id=row["id"])
     digest = digest_at(base_digest, config, row["inserted_at"])
     if base_digest.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
         return DuplicateRun(
             f"Run {row['id']} was superseded by a newer run with the same unique key.", run_id=row["id"]
         )
-    if acquire_unique_key(connection, row, digest, **values):
+    if acquire_unique_key(context, connection, row, digest, **values):
         return None
-    same_scope = [runs.c[name] == row[name] for name in ("namespace", "tenant", "job")]
-    holder_id = connection.execute(select(runs.c.id).where(*same_scope, runs.c.unique_digest == digest)).scalar() or ""
+    holder_id = find_holder(context, connection, row, digest) or ""
     return DuplicateRun(
         f"Run {row['id']} needs a unique key that run {holder_id} holds. Wait for the other run to finish.",
         run_id=str(holder_id),

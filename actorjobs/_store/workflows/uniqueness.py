@@ -11,30 +11,32 @@ reacquire the key before it can be retried.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, cast
 
+import orjson
 from sqlalchemy import ColumnElement, Connection, and_, case, delete, func, select, update
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._codec import decode
+from actorjobs._codec import decode, encode
 from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
-from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
+from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
 from actorjobs._store.context import StoreContext, fence_conditions, record_event, update_run
-from actorjobs._store.schema.columns import id_text
-from actorjobs._store.schema.tables import attempts, dependencies, runs
+from actorjobs._store.schema.columns import among, id_text
+from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.versions.keys import prepare_keys, same_job_and_tenant
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_relations
 
 PRESERVED_COLUMNS = (
     "id",
     "tenant",
-    "job",
     "batch",
     "idempotency_key",
     "key_expires_at",
@@ -50,15 +52,6 @@ attempt that may still be running.
 
 def is_unique_while_queued(envelope: Envelope) -> bool:
     return envelope.unique is not None and envelope.unique.get("while_") == "queued"
-
-
-def same_job_and_tenant(context: StoreContext, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
-    """Return the SQL conditions for runs with the envelope's job and tenant."""
-    return (
-        runs.c.namespace == context.namespace,
-        runs.c.tenant == (envelope.tenant or ""),
-        runs.c.job == envelope.job,
-    )
 
 
 def find_duplicate(context: StoreContext, connection: Connection, new: NewRun, *, lock: bool) -> Row | None:
@@ -104,15 +97,70 @@ def supersede(context: StoreContext, connection: Connection, newer: NewRun) -> N
     """
     is_unsuccessful = runs.c.state != RunState.SUCCEEDED.value
     older = (
-        connection.execute(select(*KEY_COLUMNS).where(*_started_duplicates(context, newer), is_unsuccessful))
+        connection.execute(
+            select(*KEY_COLUMNS, runs.c.unique_digest, runs.c.uniqueness_config).where(
+                *_started_duplicates(context, newer), is_unsuccessful
+            )
+        )
         .mappings()
         .all()
     )
     for row in older:
+        if row["state"] == RunState.RUNNING:
+            _save_relations(connection, row, newer)
         transfer_relations(context, connection, row, newer[1])
     reason = case((is_unsuccessful, SUPERSEDED), else_=runs.c.reason)
     duplicates = update(runs).where(*_started_duplicates(context, newer))
     connection.execute(duplicates.values(reason=reason, unique_digest=None))
+
+
+def _save_relations(connection: Connection, row: Row, newer: NewRun) -> None:
+    """Record what a running run is about to lose, for `reinstate_superseded`."""
+    query = select(dependencies.c.dependent_id).where(dependencies.c.depends_on_id == row["id"])
+    relations = {
+        "digest": row["unique_digest"],
+        "batch": row["batch"],
+        "newer_batch": newer[0].batch,
+        "dependents": list(connection.scalars(query)),
+    }
+    config = decode(row["uniqueness_config"]) | {"superseded": relations}
+    update_run(connection, row, uniqueness_config=orjson.dumps(config).decode())
+
+
+def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> list[Row]:
+    """Undo `supersede` for the running runs whose newer duplicates will not do their work.
+
+    Returns:
+        The rows of `withdrawn`, without the batches that they had taken over.
+    """
+    rows = {row["id"]: row for row in withdrawn}
+    ids = [row["id"] for row in withdrawn if row["state"] in WAITING and row.get("uniqueness_config", True)]
+    is_superseded = as_indexed(RUNNING_SQL), among(runs.c.replayed_as, ids)
+    # Find the runs before locking them, because MySQL locks every row that it scans.
+    for run_id in sorted(connection.scalars(select(runs.c.id).where(*is_superseded))) if ids else ():
+        query = select(runs).where(runs.c.id == run_id, *is_superseded).with_for_update()
+        for row in connection.execute(query).mappings().all():
+            rows[row["replayed_as"]] = _reinstate(connection, row, rows[row["replayed_as"]])
+    return list(rows.values())
+
+
+def _reinstate(connection: Connection, row: Row, newer: Row) -> Row:
+    config = decode(row["uniqueness_config"] or "{}")
+    relations = config.pop("superseded", None)
+    if relations is None:
+        return newer
+    batch = relations["batch"]
+    values = {"unique_digest": relations["digest"], "uniqueness_config": encode(config), "batch": batch}
+    update_run(connection, row, **values, replayed_as=None, reason=func.nullif(runs.c.reason, SUPERSEDED))
+    on_newer = dependencies.c.depends_on_id == newer["id"]
+    inherited = update(dependencies).where(on_newer, among(dependencies.c.dependent_id, relations["dependents"]))
+    connection.execute(inherited.values(depends_on_id=row["id"]))
+    if batch is not None:
+        connection.execute(delete(dependencies).where(on_newer, dependencies.c.dependent_id == parse_batch_id(batch)))
+        if newer["batch"] == batch:
+            update_run(connection, newer, batch=relations["newer_batch"])
+            return {**newer, "batch": relations["newer_batch"]}
+    return newer
 
 
 def replace(context: StoreContext, connection: Connection, duplicate: Row, new: NewRun) -> None:
@@ -158,18 +206,60 @@ def is_replaceable(connection: Connection, duplicate: Row) -> bool:
     return duplicate["state"] in WAITING and not find_journaled(connection, [duplicate["id"]])
 
 
-def acquire_unique_key(connection: Connection, row: Row, digest: str | None, **values: Any) -> bool:
+def acquire_unique_key(
+    context: StoreContext, connection: Connection, row: Row, digest: str | None, **values: Any
+) -> bool:
     """Update a run and give it a unique key.
 
     Returns:
         `False`, with the run unchanged, if another run holds the key.
     """
+    if len(context.jobs.names(row["job"])) > 1 and find_holder(context, connection, row, digest):
+        return False
     try:
         with connection.begin_nested():
             update_run(connection, row, **values, unique_digest=digest)
     except IntegrityError:
         return False
     return True
+
+
+def find_holder(context: StoreContext, connection: Connection, row: Row, digest: str | None) -> str | None:
+    """Return the ID of another run that has this digest, and the run's job and tenant."""
+    scope = same_job_and_tenant(context, Envelope.model_construct(job=row["job"], tenant=row["tenant"], queue=""))
+    return connection.scalar(select(runs.c.id).where(*scope, runs.c.unique_digest == digest, runs.c.id != row["id"]))
+
+
+def prepare_unique_key(context: StoreContext, connection: Connection, row: Row, payload: str) -> NewRun:
+    """Describe a stored run as a dispatch, with the digest that this code gives it.
+
+    Raises:
+        PayloadInvalid: The run's row is corrupt.
+        InvalidOption: The run's options are no longer valid.
+        RunStateConflict: This code cannot recognize the run's duplicates.
+    """
+    rule = decode(row["uniqueness_config"])
+    full_payload: Any = decode(payload)
+    # A chain link's stored payload omits the defaults of any fields that the previous
+    # link's result may fill.
+    if isinstance(full_payload, dict):
+        full_payload = {**rule.get("defaults", {}), **cast("Row", full_payload)}
+    overrides = {
+        "id": row["id"],
+        "partition_key": row["partition_key"],
+        "replay_of": None,
+        "unique": rule,
+        "payload": full_payload,
+    }
+    envelope = row_to_envelope(row).model_copy(update=overrides)
+    arguments = envelope.version, full_payload, envelope.constructor_args
+    digest = compute_unique_digest(context.jobs.definitions.get(envelope.job), rule, *arguments)
+    # The stored rule may name the fields of an older version, which `envelope_to_row` would reject.
+    key = {"uniqueness_config": row["uniqueness_config"], "unique_digest": digest}
+    new = envelope, envelope_to_row(envelope.model_copy(update={"unique": None})) | key
+    for error in prepare_keys(context, connection, [new]).values():
+        raise error
+    return new
 
 
 def start_unique(
@@ -188,31 +278,20 @@ def start_unique(
         InvalidOption: The run's options are no longer valid.
     """
     rule = decode(row["uniqueness_config"])
-    full_payload: Any = decode(context.cipher.decrypt(row["id"], completed) if completed else row["payload"])
     payload = completed or runs.c.payload
-    # A chain link's stored payload omits the defaults of any fields that the previous
-    # link's result may fill.
-    if isinstance(full_payload, dict):
-        full_payload = {**rule.get("defaults", {}), **cast("Row", full_payload)}
-    overrides = {
-        "id": row["id"],
-        "partition_key": row["partition_key"],
-        "replay_of": None,
-        "unique": rule,
-        "payload": full_payload,
-    }
-    envelope = row_to_envelope(row).model_copy(update=overrides)
-    new = envelope, envelope_to_row(envelope)
+    new = prepare_unique_key(context, connection, row, context.cipher.decrypt(row["id"], completed or row["payload"]))
     digest = digest_at(new[1]["unique_digest"], rule, now)
     lock_started_duplicates(context, connection, [new])
     duplicate: Row | None = None
-    while not acquire_unique_key(connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1):
+    while not acquire_unique_key(
+        context, connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1
+    ):
         duplicate = find_duplicate(context, connection, new, lock=True)
         if duplicate is not None:
             if rule["on_conflict"] == "replace" and is_replaceable(connection, duplicate):
                 replace(context, connection, duplicate, new)
             return duplicate
-    if is_unique_while_queued(envelope):
+    if is_unique_while_queued(new[0]):
         supersede(context, connection, new)
     return None
 

@@ -117,7 +117,9 @@ class LimitSettings(Body):
     key: str = Field(description="A limit key, such as `crm-api`, `customer_id=42`, `customer_id` or `tenant=acme`.")
     concurrency: int | None = Field(None, ge=0, description="The maximum number of concurrent runs. 0 pauses the key.")
     rate: int | None = Field(None, ge=1, description="The maximum number of runs that start in `per` seconds.")
-    per: float | None = Field(None, gt=0, description="The period of `rate`, in seconds. The default is 1.")
+    per: float | None = Field(
+        None, gt=0, description="The period of `rate`, in seconds. Defaults to the current period, or 1."
+    )
     reason: str | None = None
 
 

@@ -24,7 +24,7 @@ async def set_limit(
     limits = ctx.runtime.limits
     if concurrency is None and rate is None and per is None:
         return await limits.clear(key)
-    return await limits.set(key, concurrency=concurrency, rate=rate, per=per or 1.0, reason=reason)
+    return await limits.set(key, concurrency=concurrency, rate=rate, per=per, reason=reason)
 
 
 async def update_limit(ctx: RequestContext) -> Response:

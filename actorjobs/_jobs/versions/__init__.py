@@ -1,0 +1,1 @@
+"""The rules by which a job keeps its identity from one release to the next."""

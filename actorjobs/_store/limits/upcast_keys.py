@@ -1,0 +1,77 @@
+"""Correct the partition keys that older code computed, if an upcast changes their values."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+
+from sqlalchemy import Connection, select, update
+
+from actorjobs._jobs.partitions import MAX_CACHE_SIZE, parse_limit_keys
+from actorjobs._model.claims import Claim
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.statements import partial_envelope
+from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
+
+_COLUMNS = ("queue", "id", "job", "version", "tenant", "priority", "payload")
+
+
+class UpcastKeys:
+    """The checks of the runs whose payloads are older than this process's jobs."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._has_updated_running = False
+        self._reported: set[str] = set()
+        """The runs found outdated before. A `by=` function may never return the same value."""
+
+    async def update_running(self) -> None:
+        """Make the runs that older workers are performing count toward their new keys."""
+        if not self._has_updated_running:
+            if any(job.upcast for job in self._context.jobs.definitions.values()):
+                await self._context.database.write(self._update_running)
+            self._has_updated_running = True
+
+    def _update_running(self, connection: Connection) -> None:
+        is_limited = runs.c.namespace == self._context.namespace, as_indexed(RUNNING_SQL), runs.c.partition_key != ""
+        for row in connection.execute(select(*runs.c[_COLUMNS]).where(*is_limited).order_by(runs.c.id)).all():
+            if self._context.partitions.needs_upcast(row.job, row.queue, row.version):
+                statement = update(runs).where(runs.c.id == row.id, *is_limited)
+                connection.execute(statement.values(partition_key=self._compute_key(*row)))
+
+    def find_escaping(self, connection: Connection, keys: Set[str]) -> set[str]:
+        """Return the IDs of the waiting runs that have one of these limit keys, but will lose it."""
+        is_limited = runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.partition_key != ""
+        partitions = connection.scalars(select(runs.c.partition_key).where(*is_limited).distinct()).all()
+        return {
+            row.id
+            for partition_key in partitions
+            if (held := keys & set(parse_limit_keys(partition_key)))
+            for row in connection.execute(
+                select(*runs.c[_COLUMNS]).where(*is_limited, runs.c.partition_key == partition_key)
+            )
+            if self._context.partitions.needs_upcast(row.job, row.queue, row.version)
+            and held - set(parse_limit_keys(self._compute_key(*row)))
+        }
+
+    def find_outdated(self, claims: Sequence[Claim]) -> list[Claim]:
+        """Return the claims that were taken from the wrong partition."""
+        if len(self._reported) > MAX_CACHE_SIZE:
+            self._reported.clear()
+        outdated = [claim for claim in claims if self._is_outdated(claim)]
+        self._reported.update(claim.run_id for claim in outdated)
+        return outdated
+
+    def _is_outdated(self, claim: Claim) -> bool:
+        if not self._context.partitions.needs_upcast(claim.job, claim.queue, claim.version):
+            return False
+        run = claim.queue, claim.run_id, claim.job, claim.version, claim.tenant or "", claim.priority, claim.payload
+        return claim.run_id not in self._reported and claim.partition_key != self._compute_key(*run)
+
+    def _compute_key(
+        self, queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str
+    ) -> str:
+        plaintext = self._context.cipher.decrypt(run_id, payload)
+        run = partial_envelope(queue, run_id, job, version, tenant, priority, plaintext)
+        with suppress_instrumentation(suppress=False):  # `upcast` and `by=` are application code.
+            return self._context.partitions.compute_key(run, strict=False)

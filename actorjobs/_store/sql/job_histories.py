@@ -1,0 +1,69 @@
+"""Load and save the `JobHistory` of each job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import lru_cache
+
+import orjson
+from pydantic import TypeAdapter, ValidationError
+from sqlalchemy import ColumnElement, Connection, select, update
+
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.versions.history import JobHistory, initial_history
+from actorjobs._store.schema.tables import jobs, runs
+from actorjobs._store.sql.dialect import Dialect
+
+
+class JobHistories:
+    """The jobs of this process, and their histories as last read from the store."""
+
+    def __init__(self, namespace: str, dialect: Dialect, definitions: Mapping[str, Definition]) -> None:
+        self.definitions = definitions
+        self._namespace = namespace
+        self._dialect = dialect
+        self._loaded: dict[str, JobHistory] = {}
+
+    def get(self, job: str) -> JobHistory:
+        return self._loaded.get(job) or initial_history(job)
+
+    def names(self, job: str) -> tuple[str, ...]:
+        """Return every name under which the job's runs may be stored."""
+        definition = self.definitions.get(job)
+        declared = () if definition is None else (definition.name, *definition.aliases)
+        return tuple(dict.fromkeys((*self.get(job).names, *declared)))
+
+    def load(self, connection: Connection, names: Collection[str] | None = None) -> dict[str, JobHistory]:
+        """Read the histories of these jobs, or of all jobs."""
+        query = select(jobs.c.name, jobs.c.history).where(jobs.c.namespace == self._namespace)
+        rows = connection.execute(query if names is None else query.where(jobs.c.name.in_(names)))
+        histories = {row.name: _parse(row.history) or initial_history(row.name) for row in rows}
+        self._loaded |= histories
+        return histories
+
+    def save(self, connection: Connection, histories: Mapping[str, JobHistory]) -> None:
+        """Write histories, in name order to avoid deadlocks with other processes."""
+        for name, history in sorted(histories.items()):
+            script = next(self.definitions[other].script for other in history.names if other in self.definitions)
+            row = {"namespace": self._namespace, "name": name, "script": script or ""}
+            connection.execute(self._dialect.insert_or_ignore(jobs), [row])
+            original = history.names[0] if len(history.names) > 1 else None
+            statement = update(jobs).where(jobs.c.namespace == self._namespace, jobs.c.name == name)
+            connection.execute(statement.values(original_name=original, history=orjson.dumps(history).decode()))
+
+
+def is_other_name(namespace: str, job: str | ColumnElement[str]) -> ColumnElement[bool]:
+    """Return the SQL condition that a run is stored under a name of the renamed `job`."""
+    given = jobs.alias("given_job")
+    other = jobs.alias("other_job")
+    conditions = given.c.namespace == namespace, other.c.namespace == namespace, given.c.name == job
+    query = select(other.c.name).join(given, given.c.original_name == other.c.original_name)
+    return query.where(*conditions, other.c.name == runs.c.job).correlate_except(given, other).exists()
+
+
+@lru_cache(4096)
+def _parse(text: str | None) -> JobHistory | None:
+    with suppress(ValidationError):  # The next worker to start replaces a corrupt history.
+        return TypeAdapter(JobHistory).validate_json(text) if text else None
+    return None

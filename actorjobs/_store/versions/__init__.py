@@ -1,0 +1,1 @@
+"""Keep keys, limits, and chain inputs valid when a release changes a job."""

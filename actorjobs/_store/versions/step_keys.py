@@ -1,0 +1,150 @@
+"""Recognize the dispatches that a step repeats after a release has changed their job.
+
+The generated key of such a dispatch hashes the job's name and payload. A dispatch that
+means the same as one from an earlier attempt takes over that dispatch's keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, select
+
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.versions.payloads import has_same_arguments, is_partial, normalize_arguments
+from actorjobs._model.journal import GENERATED_KEY, effect_digest
+from actorjobs._model.run import Envelope, Run
+from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.new_rows import NewRun
+from actorjobs._store.sql.rows import Row, row_to_run
+from actorjobs._store.versions.keys import incomparable_error, same_job_and_tenant
+from actorjobs.errors import PayloadInvalid, RunStateConflict
+
+MAX_CACHED_STEPS: Final = 32
+_NAMED_DISPATCH: Final = effect_digest(("", None))
+
+
+class _Key(NamedTuple):
+    owner: str
+    step: str
+    digest: str
+    position: str
+    """The number among the step's equal dispatches, and the checkpoint that they follow."""
+
+
+def _parse_key(key: str | None) -> _Key:
+    return _Key(*(key or "").split(":", 3))
+
+
+def has_content_key(envelope: Envelope) -> bool:
+    """Return `True` if a step has generated the envelope's key from its payload."""
+    key = envelope.idempotency_key or ""
+    is_generated = key.startswith(f"{GENERATED_KEY}{envelope.parent}:") and key.count(":") >= 3
+    return is_generated and _parse_key(key).digest != _NAMED_DISPATCH
+
+
+class _Child(NamedTuple):
+    run: Run
+    key: _Key
+    shared_key: str
+
+
+@dataclass(slots=True)
+class _Children:
+    """The runs of one job that a step has dispatched in earlier attempts."""
+
+    job: Definition
+    by_content: dict[tuple[object, str], _Child] = field(default_factory=dict[tuple[object, str], _Child])
+    newer: Run | None = None
+    """A run with a version that this code cannot read."""
+
+    def add(self, row: Row) -> None:
+        child = _Child(row_to_run(row), _parse_key(row["idempotency_key"]), row["deduplication_key"])
+        for content in filter(None, (child.key.digest, self._normalize(child.run))):
+            self.by_content.setdefault((content, child.key.position), child)
+        if child.run.version > self.job.version:
+            self.newer = child.run
+
+    def find(self, envelope: Envelope, key: _Key) -> _Child | None:
+        if not self.by_content or (key.digest, key.position) in self.by_content:
+            return self.by_content.get((key.digest, key.position))
+        if not is_partial(envelope):
+            return self.by_content.get((self._normalize(envelope), key.position))
+        candidates = (child for child in self.by_content.values() if child.key.position == key.position)
+        return next((child for child in candidates if has_same_arguments(self.job, child.run, envelope)), None)
+
+    def _normalize(self, run: Run | Envelope) -> bytes | None:
+        try:
+            return normalize_arguments(self.job, run)
+        except PayloadInvalid:
+            return None
+
+
+class StepKeys:
+    """The earlier dispatches of recent steps, cached because a step may dispatch in a loop."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._cache: dict[object, _Children] = {}
+
+    def reuse(self, connection: Connection, new: dict[int, NewRun]) -> dict[str, RunStateConflict]:
+        """Replace the keys of the repeated dispatches in `new`.
+
+        Returns:
+            An error by run ID for each dispatch that may repeat a run of a newer version.
+        """
+        errors: dict[str, RunStateConflict] = {}
+        parents: dict[str | None, Row | None] = {}
+        for index, (envelope, row) in new.items():
+            if not has_content_key(envelope) or envelope.job not in self._context.jobs.definitions:
+                continue
+            if envelope.parent not in parents:
+                parents[envelope.parent] = _fetch_parent(connection, envelope.parent)
+            parent = parents[envelope.parent]
+            if parent is None or (parent["attempt"] == 1 and parent["replay_of"] is None):
+                continue
+            key = _parse_key(envelope.idempotency_key)
+            children = self._load(connection, parent, envelope, key.step)
+            if child := children.find(envelope, key):
+                # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
+                run_key = ":".join(key._replace(digest=child.key.digest))
+                keys = {"idempotency_key": run_key, "deduplication_key": child.shared_key}
+                new[index] = envelope.model_copy(update=keys), row | keys
+            elif children.newer is not None:
+                errors[envelope.id] = incomparable_error(envelope, children.newer.id, children.newer.version)
+        return errors
+
+    def _load(self, connection: Connection, parent: Row, envelope: Envelope, step: str) -> _Children:
+        cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
+        children = self._cache.get(cache_key)
+        if children is None:
+            children = _Children(self._context.jobs.definitions[envelope.job])
+            for owner in _iter_replayed(connection, parent):
+                is_of_step = (
+                    runs.c.parent == owner,
+                    runs.c.idempotency_key.startswith(f"{GENERATED_KEY}{owner}:{step}:"),
+                )
+                query = select(runs).where(*is_of_step, *same_job_and_tenant(self._context, envelope))
+                for row in self._context.fetch_all(connection, query):
+                    children.add(row)
+            if len(self._cache) >= MAX_CACHED_STEPS:
+                self._cache.clear()
+            self._cache[cache_key] = children
+        return children
+
+
+def _fetch_parent(connection: Connection, run_id: str | None) -> Row | None:
+    query = select(runs.c.id, runs.c.attempt, runs.c.replay_of).where(runs.c.id == run_id)
+    return connection.execute(query).mappings().first() if run_id else None
+
+
+def _iter_replayed(connection: Connection, run: Row | None) -> Iterator[str]:
+    """Yield the ID of a run, of the run that it replays, and so on."""
+    seen: set[str] = set()
+    while run is not None and run["id"] not in seen:
+        seen.add(run["id"])
+        yield run["id"]
+        run = _fetch_parent(connection, run["replay_of"])
