@@ -67,6 +67,7 @@ from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._store.workflows.rewind import ReplayRefused
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
@@ -529,6 +530,9 @@ class Runs:
         the original. The idempotency key is not copied. To continue the original run
         instead, use `retry`.
 
+        The handler sees the same `ctx.idempotency_key` as in the original run, unless
+        that run has compensated. The replay then starts over with new keys.
+
         Args:
             run_id: The ID of the original run.
             delay: How long to wait before the new run is due, in seconds or as a
@@ -546,6 +550,8 @@ class Runs:
         Raises:
             RunNotFound: The run does not exist.
             InvalidOption: An argument is invalid, or the run has no step `from_step`.
+            RunStateConflict: The replay would ignore a compensation, for example because
+                it is unfinished, or because `from_step` would keep an undone step.
             UnknownJob: `payload` is given, but the job is not registered.
             PayloadInvalid: `payload` is not valid for the job.
             PolicyDenied: The policy denies the `replay` action.
@@ -644,6 +650,8 @@ class Runs:
                 await self._replay_run(run.id, delay=delay, reason=reason, only_if=only_if)
             except StoreUnavailable:
                 raise
+            except ReplayRefused as refusal:
+                return refusal
             except (RunNotFound, RunStateConflict, PolicyDenied):
                 return False
             except ActorJobsError as error:
@@ -749,9 +757,9 @@ class Runs:
         attempt if it has none left. It also keeps its position in an `Ordered` key, and a
         due time that is still in the future.
 
-        A durable run keeps its journal. A failed or canceled step gets all of its tries
-        again, unless the handler has recorded anything after it, such as a compensation.
-        In that case, pass `from_step`.
+        A durable run keeps its journal, and repeats the step or wait that ended it. If
+        the run has started to compensate, a retry only finishes the compensation. After
+        that, use `replay`.
 
         Args:
             run_id: The ID of the run.
@@ -766,7 +774,8 @@ class Runs:
 
         Raises:
             RunNotFound: The run does not exist.
-            RunStateConflict: The run is not dead-lettered, canceled or expired.
+            RunStateConflict: The run is not dead-lettered, canceled or expired, it has
+                compensated, or an awaited run that made it fail has not been recovered.
             DuplicateRun: Another run holds the unique key of this run.
             InvalidOption: An argument is invalid, or the run has no step `from_step`.
             PolicyDenied: The policy denies the `retry` action.
@@ -791,8 +800,9 @@ class Runs:
     async def reschedule(self, run_id: str, run_at: datetime, *, by: str | None = None) -> Run:
         """Change when a waiting run is due.
 
-        A blocked run stops waiting for its dependencies, and a durable run's sleeps and
-        step backoffs end no later than the new time.
+        A blocked run stops waiting for its dependencies, and a durable run's step
+        backoffs end no later than the new time. Its sleeps do so only if the run is merely
+        sleeping, and not waiting for a retry.
 
         Args:
             run_id: The ID of the run.
@@ -834,7 +844,7 @@ class Runs:
         """Change when all matching waiting runs are due, oldest first.
 
         Unless `state` is given, this selects retrying runs. Blocked runs are skipped.
-        Limits, pauses and unique keys still apply.
+        Limits, pauses, unique keys and the sleeps of durable runs still apply.
 
         Args:
             filter: The runs to select, as an alternative to keyword criteria.

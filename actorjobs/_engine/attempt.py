@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 from actorjobs import _codec as codec
-from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Supervisor
 from actorjobs._jobs.definition import Definition
@@ -23,7 +22,7 @@ from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.threads import AttemptThreads, current_threads
-from actorjobs._tasks import start_task
+from actorjobs._tasks import Cancellation, start_task
 from actorjobs.errors import IgnoredCancellation
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
 

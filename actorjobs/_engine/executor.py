@@ -20,7 +20,7 @@ from actorjobs import _codec as codec
 from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
 from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.attempt import RunningAttempt, Slot
-from actorjobs._engine.extensions import ContextFactory, Runner
+from actorjobs._engine.extensions import ContextFactory, Runner, WorkerIncompatible
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Services
@@ -262,7 +262,7 @@ class Executor:
 
 def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
-    if isinstance(error, EncryptionKeyMissing):  # During a deploy, other workers may have the key.
+    if isinstance(error, EncryptionKeyMissing | WorkerIncompatible):  # During a deploy, another worker may succeed.
         logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
         return replace(failed(error), outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY)
     if not isinstance(error, UnknownJob | PayloadInvalid):

@@ -58,11 +58,13 @@ class InProcessRunner:
         self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
     ) -> Coroutine[Any, Any, CallResult]:
         claim = attempt.claim
+        decode = partial(definition.decode_payload, claim.payload, claim.constructor_args, version=claim.version)
         return handle(
             definition,
-            payloads or definition.decode_payload(claim.payload, claim.constructor_args, version=claim.version),
+            payloads or decode(),
             claim.constructor_args,
             attempt.ctx,
+            decode=decode,
             dispatcher=self._dispatcher,
             threads=self._threads,
             middleware=self._middleware,
@@ -75,6 +77,7 @@ async def handle(
     constructor_args: str | None,
     ctx: JobContext[Any],
     *,
+    decode: Callable[[], Any] | None = None,
     dispatcher: Dispatcher,
     threads: CapacityLimiter | Executor,
     middleware: Sequence[Middleware] = (),
@@ -83,13 +86,16 @@ async def handle(
 
     Run this in its own task, because it sets context variables. It never raises, so a
     `SystemExit` or `KeyboardInterrupt` from a handler ends only the attempt, not the
-    worker.
+    worker. If a supervisor repeats the call, `decode()` supplies an unmodified payload.
     """
     internals = ContextInternals(ctx)
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
+    supervisor = internals.supervisor
+    if supervisor is not None and decode is not None:
+        call = partial(_invoke_repeatably, definition, [bound], decode, constructor_args, ctx)
     if not definition.is_async:
         call = partial(_run_in_thread, call, threads)
-    if (supervisor := internals.supervisor) is not None:
+    if supervisor is not None:
         call = partial(supervisor.run, call)
     if middleware:
         call = with_middleware(call, ctx, middleware)
@@ -98,6 +104,16 @@ async def handle(
             return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
     except BaseException as error:
         return error
+
+
+def _invoke_repeatably(
+    definition: Definition,
+    unused: list[Any],
+    decode: Callable[[], Any],
+    constructor_args: str | None,
+    ctx: JobContext[Any],
+) -> Any:
+    return definition.invoke(unused.pop() if unused else decode(), constructor_args, ctx)
 
 
 def build_result(definition: Definition, value: Any, members: int = 0) -> CallResult:

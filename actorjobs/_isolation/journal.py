@@ -6,26 +6,31 @@ import asyncio
 import itertools
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cache
 from typing import Any, Protocol, TypeVar
 
+import orjson
 from pydantic import TypeAdapter
 
+from actorjobs._codec import truncate_error
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import decode_result_message, encode_result_message
 from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
-from actorjobs._jobs.durable.journal import Journal
+from actorjobs._jobs.durable.journal import PENDING, Journal
+from actorjobs._jobs.durable.values import encode_failure
 from actorjobs._model.journal import Entry, Snapshot, Wait, WaitResult
+from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, ProcessDied
 
 T = TypeVar("T")
 
@@ -99,6 +104,13 @@ class PipeJournal:
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         raise InvalidOption("record_step_in() is not supported in a child process. Remove isolation= from the job.")
 
+    async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
+        return bool(await self._request("set_roles", roles=roles))
+
+    async def expect_crash(self, crash: Expiry) -> bool:
+        await self._request("expect_crash", **_encode_expiry(crash))
+        return True
+
     async def wait(self, wait: Wait) -> WaitResult | None:
         result = await self._request("wait", wait=_encode(wait))
         return None if result is None else _decode(WaitResult, result)
@@ -111,10 +123,8 @@ class PipeJournal:
 
     def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
         # The worker keeps the timer, because the step may block this process's event loop.
-        entry, result = expire()
         watch_id = next(self._watch_ids)
-        expiry = {"entry": _encode(entry), "result": encode_result_message(result)}
-        self._requests.send("journal", action="watch", id=watch_id, seconds=seconds, **expiry)
+        self._requests.send("journal", action="watch", id=watch_id, seconds=seconds, **_encode_expiry(expire()))
         return _Watch(lambda: self._requests.send("journal", action="unwatch", id=watch_id))
 
     def replace_actor(self) -> None:
@@ -145,6 +155,8 @@ class JournalServer:
         self._backend = journal.backend
         self._snapshot = Snapshot([], {})
         self._watches: dict[int, Timer] = {}
+        self._tries: dict[str, tuple[Expiry, datetime]] = {}
+        """The crash record and the start time of each running try, by step name."""
         self._signals = asyncio.Queue[Signal]()
         self._journal = journal
 
@@ -168,7 +180,15 @@ class JournalServer:
             case "save":
                 entry = _decode(Entry, request["entry"])
                 self._mirror(entry)
+                if entry.state != PENDING or entry.due_at is not None:  # Anything else is a checkpoint.
+                    self._tries.pop(entry.name, None)
                 return await backend.save(entry)
+            case "set_roles":
+                return await backend.set_roles(request["roles"])
+            case "expect_crash":
+                crash = _decode_expiry(request)
+                self._tries[crash.entry.name] = crash, backend.now()
+                return None
             case "wait":
                 result = await backend.wait(_decode(Wait, request["wait"]))
                 if result is None:
@@ -180,8 +200,8 @@ class JournalServer:
             case "poll":
                 return await backend.poll()
             case "watch":
-                expiry = Expiry(_decode(Entry, request["entry"]), decode_result_message(request["result"]))
-                self._watches[request["id"]] = backend.watch(request["seconds"], lambda: _postpone(expiry, request))
+                expiry = _postpone(_decode_expiry(request), request["seconds"])
+                self._watches[request["id"]] = backend.watch(request["seconds"], lambda: expiry)
                 return None
             case "replace_actor":
                 return backend.replace_actor()
@@ -189,6 +209,26 @@ class JournalServer:
                 return self._watches.pop(request["id"]).cancel()
             case _:
                 raise KeyError(request["action"])
+
+    async def record_crash(self, error: ProcessDied) -> AttemptResult | None:
+        """Fail the tries that were running, and return the attempt's result if there were any."""
+        for watch in self._watches.values():
+            watch.cancel()
+        if self._journal.gate.is_interrupted:
+            return None
+        entries = self._journal.entries
+        info = self._journal.redact(truncate_error(error))
+        seq = max((entry.seq for entry in entries.values()), default=0) + 1
+        result = None
+        for name, (crash, started_at) in self._tries.items():
+            entry, result = _postpone(crash, (self._backend.now() - started_at).total_seconds())
+            failure = encode_failure(info, ProcessDied, is_exhausted=orjson.loads(entry.error or "")["is_exhausted"])
+            entry = entry._replace(seq=seq, error=failure, checkpoint=entries.get(name, entry).checkpoint)
+            try:
+                await self._backend.save(entry)
+            except ActorJobsError:
+                return None
+        return None if result is None else replace(result, error=info)
 
     def _mirror(self, *entries: Entry) -> None:
         """Copy entries to the worker's journal, so that the worker can redact their secrets."""
@@ -209,9 +249,17 @@ class JournalServer:
         return {"page": _encode(self._snapshot._replace(entries=page)), "is_last": is_last}
 
 
-def _postpone(expiry: Expiry, request: Message) -> Expiry:
-    """Start the backoff at the timeout. The child computed it when the try started."""
-    due_at = expiry.entry.due_at and expiry.entry.due_at + timedelta(seconds=request["seconds"])
+def _encode_expiry(expiry: Expiry) -> Message:
+    return {"entry": _encode(expiry.entry), "result": encode_result_message(expiry.result)}
+
+
+def _decode_expiry(request: Message) -> Expiry:
+    return Expiry(_decode(Entry, request["entry"]), decode_result_message(request["result"]))
+
+
+def _postpone(expiry: Expiry, seconds: float) -> Expiry:
+    """Start the backoff at the end of the try. The child computed it when the try started."""
+    due_at = expiry.entry.due_at and expiry.entry.due_at + timedelta(seconds=seconds)
     return expiry._replace(entry=expiry.entry._replace(due_at=due_at))
 
 

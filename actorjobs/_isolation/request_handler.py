@@ -13,6 +13,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.outcome import CallResult
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs import DurableContext
@@ -22,6 +23,7 @@ from actorjobs._jobs.durable.context import get_journal
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
 from actorjobs._model.streams import Source
+from actorjobs.errors import ProcessDied
 from actorjobs.telemetry._tracing.tracer import Tracer
 
 
@@ -55,6 +57,11 @@ class RequestHandler:
         """Return the handler of the chunk member that a message is for, or this handler."""
         member: int | None = message.get("member")
         return self if member is None else self.members[member]
+
+    async def handle_crash(self, error: ProcessDied) -> CallResult:
+        """Return the attempt's result after the death of its child. A running step takes the failure."""
+        result = None if self._journal is None else await self._journal.record_crash(error)
+        return result or error
 
     def keep_line(self, fields: Sequence[Any]) -> None:
         """Add a line from the child to the attempt's log."""

@@ -5,7 +5,7 @@ A journal maps names to outcomes. docs/jobs/durable-steps.md has the rules.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -17,6 +17,9 @@ import orjson
 from actorjobs._model.run import ErrorInfo
 
 MAX_MESSAGE_NAME_LENGTH = 100
+
+DEADLINE_EXCEEDED = "The run has exceeded its deadline."
+"""The reason of a `RunCanceled` that the job's deadline caused."""
 
 GENERATED_KEY = "dispatch("
 """The prefix of idempotency keys that the library generates, which searches skip."""
@@ -54,6 +57,34 @@ class StepState(StrEnum):
     CANCELED = "canceled"
 
 
+STEP_KINDS = (StepKind.STEP, StepKind.DISPATCH)
+"""The kinds of operations that have effects."""
+
+
+class Role(StrEnum):
+    """The part that a journal entry plays in the failure of its run. Most entries have none.
+
+    Attributes:
+        COMPENSATING: The step started while the handler was handling an error.
+        STALLED: The compensating step failed, which ended the handler.
+        COMPENSATED: The step belongs to a compensation that has finished.
+        ABANDONED: The step belongs to a compensation that the handler did not complete,
+            and that a retry would not complete either.
+        RAISED: The entry's failure or timeout ended the handler, so a retry repeats it.
+        UNCLEAR: The handler ended after steps that may or may not have compensated.
+    """
+
+    COMPENSATING = "compensating"
+    STALLED = "stalled"
+    COMPENSATED = "compensated"
+    ABANDONED = "abandoned"
+    RAISED = "raised"
+    UNCLEAR = "unclear"
+
+
+COMPENSATION_ROLES = frozenset({Role.COMPENSATING, Role.STALLED, Role.COMPENSATED, Role.ABANDONED})
+
+
 class MessageState(StrEnum):
     """The state of a message in a run's inbox.
 
@@ -71,8 +102,8 @@ class MessageState(StrEnum):
 class Entry(NamedTuple):
     """A journal entry, as a handler's attempt reads and writes it.
 
-    See `StepRecord` for the fields. Here, JSON values remain text. The result of an
-    awaited run is not stored with the entry, but is filled in when the entry is read.
+    See `StepRecord` and `Role` for the fields. Here, JSON values remain text. The result
+    of an awaited run is not stored with the entry, but is filled in when it is read.
     """
 
     name: str
@@ -89,6 +120,7 @@ class Entry(NamedTuple):
     other_run: str | None = None
     due_at: datetime | None = None
     started_at: datetime | None = None
+    role: str | None = None
 
 
 class Wait(NamedTuple):
@@ -275,6 +307,14 @@ def are_concurrent(first: str, second: str) -> bool:
     return False
 
 
+def iter_forks(branch: str) -> Iterator[tuple[str, str]]:
+    """Yield each ancestor's path and the fork taken there, then the branch and `""`."""
+    parent = ""
+    for segment in branch.split("/"):
+        yield parent, segment.partition(".")[0]
+        parent += f"{segment}/"
+
+
 def follows(later: Position, earlier: Position) -> bool:
     """Return `True` if `later` may depend on the outcome of `earlier`."""
     return later.seq > earlier.seq and not are_concurrent(later.branch, earlier.branch)
@@ -296,3 +336,74 @@ def step_digest(idempotency_key: str, step: str) -> str:
     `idempotency_key` is the run's `ctx.idempotency_key`, which differs by generation.
     """
     return sha256(f"{idempotency_key}/{step}".encode()).hexdigest()[:24]
+
+
+class Recovery(NamedTuple):
+    """The ways in which an operator may recover a run.
+
+    Attributes:
+        advice: The reason for any restriction, and what to do instead.
+        can_retry: Whether the run may be retried without `from_step`.
+        can_replay: Whether a new run may repeat the run.
+        starts_over: Whether that new run needs an empty journal and new idempotency keys.
+        from_steps: The steps that a retry may start from, or `None` for all of them.
+    """
+
+    advice: str = ""
+    can_retry: bool = True
+    can_replay: bool = True
+    starts_over: bool = False
+    from_steps: frozenset[str] | None = None
+
+    def allows_retry(self, from_step: str | None = None) -> bool:
+        return self.can_retry if from_step is None else self.from_steps is None or from_step in self.from_steps
+
+
+def decide_recovery(entries: Sequence[Entry], failed_run: str | None, compensated_child: str | None) -> Recovery:
+    """Decide how a run may be retried or replayed.
+
+    Args:
+        entries: The run's entries that have a role, in order.
+        failed_run: An awaited run that caused the run's failure and has not recovered.
+        compensated_child: A child that has compensated, and whose keys derive from the run's.
+
+    Returns:
+        The permitted actions, with advice if there is any restriction.
+    """
+    recovery = _decide_from_roles(entries)
+    if compensated_child is not None and recovery.can_replay and not recovery.starts_over:
+        advice = f"Its child run {compensated_child} has compensated, and a replay would reuse the keys of that child."
+        recovery = recovery._replace(advice=advice if failed_run else f"{advice} Use `runs retry`.", can_replay=False)
+    if failed_run is not None and recovery.can_retry:
+        advice = (
+            f"A retry would only repeat the failure of run {failed_run}. Recover that run, and then retry this one."
+        )
+        recovery = recovery._replace(advice=advice, can_retry=False)
+    return recovery
+
+
+def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
+    last = {entry.role: entry for entry in entries}
+    start_over = "`runs replay` starts over with new idempotency keys, so every step takes effect again."
+    compensating = frozenset(entry.name for entry in entries if entry.role in COMPENSATION_ROLES)
+    if entry := last.get(Role.STALLED) or last.get(Role.COMPENSATING):
+        advice = f"Its compensation or fallback is unfinished at step {entry.name!r}. `runs retry` finishes it."
+        return Recovery(advice, can_replay=False, from_steps=compensating)
+    if entry := last.get(Role.ABANDONED):
+        advice = (
+            f"Its compensation may be incomplete at step {entry.name!r}, and its handler cannot finish it. "
+            f"Undo any remaining effects yourself. After that, {start_over}"
+        )
+        return Recovery(advice, can_retry=False, starts_over=True, from_steps=compensating)
+    if entry := last.get(Role.COMPENSATED):
+        advice = f"It has compensated in step {entry.name!r}, so it cannot continue. {start_over}"
+        return Recovery(advice, can_retry=False, starts_over=True, from_steps=frozenset())
+    if entry := last.get(Role.UNCLEAR):
+        advice = (
+            f"Its handler responded to a failure with steps that may have undone earlier ones (see {entry.name!r}). "
+            "To start over, dispatch the job with a new idempotency key."
+        )
+        is_raised = entry.state != StepState.DONE
+        advice += " If nothing was undone, retry the run from that step." if is_raised else ""
+        return Recovery(advice, can_retry=not is_raised, can_replay=False)
+    return Recovery()

@@ -19,7 +19,6 @@ from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
-from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.chunks import ChunkContext, Payloads
@@ -34,7 +33,7 @@ from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
 from actorjobs._support.framework_hooks import find_test_thread
-from actorjobs._tasks import portal_loop, run_in_new_loop, run_on_loop, start_task
+from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
 from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid, ResultTimeout
 
 

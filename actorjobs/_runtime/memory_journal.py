@@ -69,6 +69,13 @@ class MemoryJournal:
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         return await self.save(entry)
 
+    async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
+        self.entries |= {name: self.entries[name]._replace(role=role) for name, role in roles.items()}
+        return True
+
+    async def expect_crash(self, crash: Expiry) -> bool:
+        return True  # There is no child process.
+
     async def wait(self, wait: Wait) -> WaitResult:
         entry = await self._complete(wait)
         await self.save(entry)

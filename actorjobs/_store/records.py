@@ -222,7 +222,7 @@ class ErrorGroup:
         example: The ID of the newest run.
         remedy: The suggested way to recover the dead letters. It is `"retry"` if the
             example run has durable steps, which a replay would repeat, and `"replay"`
-            otherwise.
+            if it has none or has compensated.
     """
 
     id: str

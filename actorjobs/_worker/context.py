@@ -13,6 +13,7 @@ from typing import Any
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
+from actorjobs._engine.extensions import WorkerIncompatible
 from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.poison import record_progress
@@ -26,7 +27,7 @@ from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.poison import is_new_checkpoint
+from actorjobs._model.poison import POISON_THRESHOLD, is_new_checkpoint
 from actorjobs._model.retry import override_retry
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
@@ -76,6 +77,8 @@ class ContextBuilder:
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
         claim = attempt.claim
+        if (claim.attempt > 1 or claim.replay_of) and not definition.is_durable:
+            await self._check_no_journal(claim)
         backend = StoreBackend(
             services=self._services,
             attempt=attempt,
@@ -116,6 +119,17 @@ class ContextBuilder:
             self._add_journal(ctx, attempt, definition)
         return ctx
 
+    async def _check_no_journal(self, claim: Claim) -> None:
+        try:
+            has_journal = await self._journal_writer.lookups.put(claim.run_id)
+        except ActorJobsError as error:
+            raise WorkerIncompatible(f"Failed to check whether the run has recorded steps: {error}") from error
+        if has_journal:
+            raise WorkerIncompatible(
+                "The run has recorded steps, which this worker would repeat because its handler is not durable. "
+                "Deploy a durable handler, or cancel the run with --force."
+            )
+
     def _add_journal(self, ctx: DurableContext[Any], attempt: RunningAttempt, definition: Definition) -> None:
         claim = attempt.claim
         options = JournalOptions(
@@ -126,6 +140,7 @@ class ContextBuilder:
             timeout=definition.timeout if claim.timeout is None else claim.timeout,
             inserted_at=claim.inserted_at,
             is_new=claim.attempt == 1 and claim.replay_of is None,
+            is_last_chance=claim.lost_attempts == POISON_THRESHOLD - 1,
             payload=claim.payload,
             constructor_args=claim.constructor_args,
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
@@ -47,6 +47,10 @@ class JournalWriter:
         self.saves = GroupCommit[tuple[Fence, Entry], bool]("steps", partial(self._persist, journal.save))
         self.waits = GroupCommit[tuple[Fence, Wait], WaitResult | None]("waits", partial(self._persist, journal.wait))
         self.loads = GroupCommit[str, Snapshot]("journal loads", partial(self._persist, journal.load))
+        self.roles = GroupCommit[tuple[Fence, Mapping[str, str | None]], bool](
+            "step roles", partial(self._persist, journal.set_roles)
+        )
+        self.lookups = GroupCommit[str, bool]("journal lookups", partial(self._persist, journal.exist))
         self.polls = GroupCommit[str, Sequence[str]]("wait polls", journal.poll)
         self.messages = GroupCommit[Message, Delivery]("messages", self._send, LOCKED_SECONDS)
         self.streams = GroupCommit[tuple[Fence, Sequence[Segment]], bool](
@@ -54,7 +58,9 @@ class JournalWriter:
         )
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
-        writer.register(self.saves, self.waits, self.loads, self.polls, self.messages, self.streams)
+        writer.register(
+            self.saves, self.waits, self.loads, self.roles, self.lookups, self.polls, self.messages, self.streams
+        )
 
     async def _persist(
         self, commit: Callable[[Sequence[I]], Awaitable[Sequence[T | Exception]]], items: Sequence[I]
@@ -155,6 +161,13 @@ class StoredJournal:
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         return await self._services.store.journal.save_in(self._fence, entry, tx)
+
+    async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
+        # After `complete_in`, the attempt has succeeded and no longer owns the run.
+        return await self._track(self._writer.roles.put((self._fence, roles))) or self._attempt.is_completing
+
+    async def expect_crash(self, crash: Expiry) -> bool:
+        return True  # `JournalServer` handles this request for a child process.
 
     async def wait(self, wait: Wait) -> WaitResult | None:
         """Complete or register a wait. See `JournalBackend`.

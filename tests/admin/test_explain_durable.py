@@ -73,16 +73,14 @@ def test_distinguishes_canceling_from_compensating(run: Run) -> None:
     assert (status, "is compensating" in reasons, "It is sleeping" in reasons) == ("canceling", True, True)
 
 
-def test_suggests_from_step_only_after_a_compensation(run: Run) -> None:
+def test_dead_letter_of_a_step_has_no_tries_left(run: Run) -> None:
     failed = replace(CHARGE, name="book hotel", state=StepState.FAILED)
     dead = {
         "state": RunState.DEAD_LETTERED,
         "reason": "exhausted",
         "errors": (ErrorInfo(name="StepFailed", message=""),),
     }
-    assert "`runs retry --from-step 'book hotel'`" in explain_journal(run, failed, CHARGE, **dead)[1]
-    _, reasons = explain_journal(run, replace(failed, branch="1.0/"), replace(CHARGE, branch="1.1/"), **dead)
-    assert ("--from-step" in reasons, "a step has no tries left" in reasons) == (False, True)
+    assert "a step has no tries left" in explain_journal(run, failed, **dead)[1]
 
 
 def test_index_agrees_with_is_followed() -> None:
@@ -94,7 +92,7 @@ def test_index_agrees_with_is_followed() -> None:
 
 
 @pytest.mark.slow
-async def test_suggested_retry_resumes_every_canceled_branch(make_runtime: MakeRuntime) -> None:
+async def test_suggested_replay_starts_a_compensated_run_over(make_runtime: MakeRuntime) -> None:
     @aj.job("test:book")
     async def book(ctx: aj.DurableContext) -> list[int]:
         try:
@@ -118,7 +116,8 @@ async def test_suggested_retry_resumes_every_canceled_branch(make_runtime: MakeR
         await runs.cancel(handle.id)
         await runs.wait(handle.id, 60)
         advice = (await runs.explain(handle.id)).reasons[-1]
-        await runs.retry(handle.id, from_step=advice.partition("--from-step '")[2].partition("'")[0])
+        assert "`runs replay` starts over" in advice
+        handle = await runs.replay(handle.id)
         await runs.send(handle.id, "hotel", 1)
         await runs.send(handle.id, "flight", 2)
         assert await handle.result(timeout=60) == [1, 2]

@@ -191,3 +191,17 @@ def crash(ctx: aj.DurableContext, log: str) -> None:
 
     ctx.step_sync("create", write, log, "create")
     ctx.step_sync("use", use)
+
+
+@isolated
+def crash_in_every_try(ctx: aj.DurableContext, log: str) -> str:
+    def render() -> None:
+        write(log, "render")
+        os._exit(3)
+
+    try:
+        ctx.options(retry=aj.Retry(2, aj.Fixed(0.01))).step_sync("render", render)
+    except aj.StepFailed as error:
+        ctx.step_sync("refund", write, log, "refund")
+        return error.message if error.matches(aj.ProcessDied) else ""
+    return ""

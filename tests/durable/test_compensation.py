@@ -175,7 +175,7 @@ async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite
             try:
                 await ctx.sleep("payment", 600)
             except aj.RunCanceled:
-                await ctx.step("refund", do, "refund")
+                await ctx.step("refund", flaky, "refund", 3)
                 raise
 
         async def ship() -> None:
@@ -189,10 +189,10 @@ async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite
         handle = await job.dispatch()
         await harness.advance(10)
         await handle.cancel()
-        await harness.advance(10)
+        await harness.advance(60)
         await harness.runtime.runs.retry(handle.id)
         await harness.advance(hours=1)
-        assert ((await handle.run()).state, done) == ("canceled", ["refund"])
+        assert ((await handle.run()).state, done) == ("canceled", ["refund"] * 4)
 
 
 async def test_dispatch_from_a_thread_without_the_context_of_its_step_is_refused(sqlite_url: str) -> None:

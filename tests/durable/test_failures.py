@@ -118,7 +118,7 @@ async def test_error_between_steps_uses_the_attempts_of_the_run(sqlite_url: str)
 
 async def test_max_elapsed_between_steps_is_measured_from_the_last_operation(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
-        await ctx.wait_for("approval", str, timeout=DAY)
+        await ctx.sleep("pause", DAY)
         await do("between steps", Declined())
 
     finished = await run_to_completion(every_url, handler, retry=aj.Retry(10, aj.Fixed(100), max_elapsed=250))
@@ -312,23 +312,26 @@ async def test_retry_gives_the_failed_step_all_of_its_tries(every_url: str) -> N
 
 
 @pytest.mark.slow
-async def test_retry_after_a_compensation_needs_from_step(every_url: str) -> None:
+async def test_retry_needs_from_step_if_other_steps_have_followed_the_failure(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
             await ctx.step("ship", flaky, "ship", 3)
-        except aj.StepFailed:
-            await ctx.dispatch("alert", note, "alert")
-            raise
+            return
+        except aj.StepFailed as error:
+            failure = error
+        await ctx.dispatch("alert", note, "alert")
+        raise failure
 
     job = define(handler)
     async with JobHarness(job, note, store=every_url) as harness:
         handle = await job.dispatch()
         await harness.advance(60)
         assert (await report(handle.id)).outcomes == ["failed"] * 3
-        for from_step, state, tries in ((None, "dead_lettered", 3), ("ship", "succeeded", 4)):
-            await harness.runtime.runs.retry(handle.id, from_step=from_step)
-            await harness.advance(60)
-            assert ((await handle.run()).state, done.count("ship"), done.count("alert")) == (state, tries, 1)
+        with pytest.raises(aj.RunStateConflict, match="retry the run from that step"):
+            await harness.runtime.runs.retry(handle.id)
+        await harness.runtime.runs.retry(handle.id, from_step="ship")
+        await harness.advance(60)
+        assert ((await handle.run()).state, done.count("ship"), done.count("alert")) == ("succeeded", 4, 1)
 
 
 @pytest.mark.slow

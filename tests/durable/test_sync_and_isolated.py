@@ -235,3 +235,10 @@ async def test_crash_of_the_child_process_repeats_only_the_running_step(sqlite_u
     async with aj.Runtime(store=sqlite_url, jobs=[jobs.crash]):
         await (await jobs.crash.dispatch(log)).result(TIMEOUT_SECONDS)
     assert read(log) == ["create", "use", "use"]
+
+
+@pytest.mark.slow
+async def test_crash_of_the_child_process_uses_the_tries_of_its_step(sqlite_url: str, log: str) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=[jobs.crash_in_every_try]):
+        assert "status 3" in await (await jobs.crash_in_every_try.dispatch(log)).result(TIMEOUT_SECONDS)
+    assert read(log) == ["render", "render", "refund"]

@@ -136,6 +136,39 @@ async def test_candidate_starts_without_time_passing_once_it_is_alone(make_runti
         assert (await runtime.runs.wait(run_id, timeout=TIMEOUT_SECONDS)).result == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("refund_crashes", [False, True])
+async def test_poison_step_fails_so_that_its_run_can_compensate(every_url: str, refund_crashes: bool) -> None:
+    calls: list[str] = []
+
+    async def call(name: str, crashes: bool) -> None:
+        calls.append(name)
+        if crashes:
+            await host.crash()
+
+    @aj.job("poison:order")
+    async def order(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", call, "charge", False)
+        try:
+            await ctx.step("render", call, "render", True)
+        except aj.StepFailed:
+            await ctx.step("refund", call, "refund", refund_crashes)
+            raise
+
+    async with Fleet(every_url, order, same_host=True, encryption=aj.Keys(aj.Keys.generate())) as fleet:
+        runs = fleet.client.runs
+        run_id = (await fleet.client.dispatch(order.envelope())).id
+        for _ in range(6):
+            await fleet.client.queues.pause("default")
+            host = await fleet.start()
+            await fleet.client.queues.resume("default")
+            await fleet.clock.advance(2)
+            await fleet.client.diagnose(repair=True)
+            await runs.reschedule_many(state="retrying")
+        assert (await runs.get(run_id)).reason == ("poison" if refund_crashes else "exhausted")
+    assert calls == ["charge", *["render"] * 5, "refund"]
+
+
 async def test_message_does_not_skip_the_delay(make_runtime: MakeRuntime) -> None:
     @aj.job("poison:listen")
     async def listen(ctx: aj.DurableContext) -> None:

@@ -6,15 +6,23 @@ run's status and the reasons for it from that snapshot.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from actorjobs._admin.diagnostics.journal import find_handled_failure, find_open_entries
+from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
+from actorjobs._engine.extensions import WorkerIncompatible
+from actorjobs._model.journal import (
+    DEADLINE_EXCEEDED,
+    MessageRecord,
+    MessageState,
+    Recovery,
+    StepKind,
+    StepRecord,
+    StepState,
+)
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
@@ -70,7 +78,7 @@ class Explanation:
     - `paused`: Its queue is paused.
     - `no worker`: No active worker is consuming its queue.
     - `unknown job` or `newer version`: No worker supports its job or its payload
-      version.
+      version, or it has recorded steps and a worker's handler is not durable.
     - `unavailable`: The workers cannot currently run its job or consume its queue.
     - `limited`: One of its limits has been reached, or a run with the same `Ordered`
       key is ahead of it.
@@ -110,6 +118,9 @@ class RunSnapshot:
     """The messages that the run's handler has rejected."""
     order: OrderStatus | None = None
     """The status in its `Ordered` key of a run that can be retried."""
+    unread: Sequence[str] = ()
+    """The names of the messages that no wait has received."""
+    recovery: Recovery = field(default_factory=Recovery)
     ahead: int = 0
     """The number of due runs that are ahead of the run in its queue."""
     longest: Run | None = None
@@ -207,9 +218,13 @@ async def load_details(
     if run.state is not RunState.SUCCEEDED and run.id not in snapshot.journals:
         snapshot = replace(snapshot, journals=await _load_journals(store, [run]))
     journal = snapshot.journals.get(run.id, ())
-    if any(entry.kind is StepKind.WAIT for entry in journal):
-        messages = await store.inbox.list_for_run(run.id)
-        snapshot = replace(snapshot, rejected=[item for item in messages if item.state is MessageState.REJECTED])
+    messages = await store.inbox.list_for_run(run.id)
+    snapshot = replace(
+        snapshot,
+        rejected=[message for message in messages if message.state is MessageState.REJECTED],
+        unread=[message.name for message in messages if message.state is MessageState.PENDING],
+        recovery=await store.journal.recovery(run.id) if journal and run.state in REOPENABLE else Recovery(),
+    )
     if run.state in REOPENABLE:
         snapshot = replace(snapshot, order=await store.limits.order_status(run.id))
     if run.state not in WAITING:
@@ -289,6 +304,11 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     for message in snapshot.rejected[-MAX_REJECTIONS_SHOWN:]:
         sender = "" if message.sender is None else f" from {message.sender}"
         yield run.state.value, f"The message {message.name!r}{sender} was rejected: {first_line(message.reason)}"
+    if snapshot.unread:
+        names = ", ".join(map(repr, sorted(set(snapshot.unread))[:MAX_ENTRIES_SHOWN]))
+        yield run.state.value, f"It has {plural(len(snapshot.unread), 'unread message')}: {names}."
+    if run.state is RunState.SUCCEEDED and run.cancel_requested_at is not None:
+        yield run.state.value, "Cancellation was requested, but its handler completed anyway."
     for sentence in describe_last_error(run):
         yield run.state.value, sentence
     for sentence in _describe_order(run, snapshot.order):
@@ -298,16 +318,16 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     if run.replayed_as is not None:
         yield run.state.value, f"It has been superseded by run {run.replayed_as}."
     elif run.state in REOPENABLE:
-        # The dashboard recognizes CLI hints by their leading backtick and omits them.
-        yield run.state.value, "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
-        if (failure := find_handled_failure(snapshot.journals.get(run.id, ()))) is not None:
-            outcome = "failed" if failure.state is StepState.FAILED else "was canceled"
-            sentence = (
-                f"After {failure.name!r} {outcome}, the handler ran more operations, such as a compensation, so a "
-                f"retry keeps that outcome. To repeat it and everything after it, use "
-                f"`runs retry --from-step {shlex.quote(failure.name)}`, or name an earlier step that was undone."
-            )
-            yield run.state.value, sentence
+        yield run.state.value, _advise_recovery(run, snapshot)
+
+
+def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
+    if snapshot.recovery.advice:
+        return snapshot.recovery.advice
+    if any(entry.error and entry.error.message == DEADLINE_EXCEEDED for entry in snapshot.journals.get(run.id, ())):
+        return "Its deadline has passed, so a retry would be canceled again. `runs replay` dispatches it as a new run."
+    # The dashboard recognizes CLI hints by their leading backtick and omits them.
+    return "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 
 
 def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:
@@ -405,7 +425,10 @@ def _explain_cancellation(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str
     elif run.state in WAITING:
         progress = f"It will resume so that its handler can compensate. {force}"
     elif journal:
-        progress = f"The running step finishes first, and then the handler can compensate. {force}"
+        progress = (
+            "The running step finishes first, and then the handler can compensate. "
+            f"If that step is the last, the run succeeds. {force}"
+        )
     else:
         progress = "A handler can only be stopped at an `await`."
     ago = format_duration(snapshot.now - run.cancel_requested_at)
@@ -415,6 +438,8 @@ def _explain_cancellation(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str
 def _explain_waiting(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     """Yield every obstacle to a waiting run, in the order listed in `Explanation`."""
     yield from _explain_cancellation(run, snapshot)
+    if run.errors and (run.errors[-1].name, run.errors[-1].attempt) == (WorkerIncompatible.__name__, run.attempt):
+        yield "newer version", f"A worker has postponed it. {first_line(run.errors[-1].message)}"
     yield from _explain_timing(run, snapshot)
     queue = snapshot.queues.get(run.queue)
     if queue is not None and queue.is_paused:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
-from actorjobs._model.journal import StepRecord, StepState
+from actorjobs._model.journal import StepRecord, StepState, iter_forks
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 
@@ -26,13 +26,6 @@ def find_open_entries(run: Run, journal: Sequence[StepRecord]) -> list[StepRecor
     return [entry for entry in pending if not is_followed(entry)]
 
 
-def find_handled_failure(journal: Sequence[StepRecord]) -> StepRecord | None:
-    """Return the last failed or canceled entry that a plain retry would not reopen."""
-    is_followed = index_followers(journal)
-    failures = (entry for entry in reversed(journal) if entry.state in (StepState.FAILED, StepState.CANCELED))
-    return next(filter(is_followed, failures), None)
-
-
 def index_followers(journal: Sequence[StepRecord]) -> Callable[[StepRecord], bool]:
     """Return an equivalent of `is_followed` that does not scan the journal on each call.
 
@@ -41,22 +34,14 @@ def index_followers(journal: Sequence[StepRecord]) -> Callable[[StepRecord], boo
     latest = defaultdict[str, dict[str, int]](dict)
     """The highest `seq` in each fork of a branch. `""` stands for the branch itself."""
     for entry in journal:
-        for parent, fork in _forks(entry.branch):
+        for parent, fork in iter_forks(entry.branch):
             latest[parent][fork] = max(entry.seq, latest[parent].get(fork, 0))
 
     def is_followed(entry: StepRecord) -> bool:
         return any(
             seq > entry.seq and (fork != own_fork or not own_fork)
-            for parent, own_fork in _forks(entry.branch)
+            for parent, own_fork in iter_forks(entry.branch)
             for fork, seq in latest[parent].items()
         )
 
     return is_followed
-
-
-def _forks(branch: str) -> Iterator[tuple[str, str]]:
-    """Yield each ancestor's path and the fork taken there, then the branch and `""`."""
-    parent = ""
-    for segment in branch.split("/"):
-        yield parent, segment.partition(".")[0]
-        parent += f"{segment}/"

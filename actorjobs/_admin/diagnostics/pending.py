@@ -9,7 +9,7 @@ from typing import Final
 
 from actorjobs._codec import encode
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._jobs.durable.types import StepTypes, has_user_value
+from actorjobs._jobs.durable.analysis.types import StepTypes, has_user_value
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.journal import StepKind, StepRecord
 from actorjobs._model.lifecycle import TERMINAL

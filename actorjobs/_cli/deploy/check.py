@@ -11,7 +11,7 @@ from actorjobs._cli.app_loader import load_app
 from actorjobs._cli.connection import AppArgument, JsonOption
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
-from actorjobs._jobs.durable.lint import IGNORE_COMMENT, lint
+from actorjobs._jobs.durable.analysis.lint import IGNORE_COMMENT, lint
 from actorjobs._runtime import PendingReport, Runtime
 from actorjobs._runtime.runtime import get_definitions
 from actorjobs._support.text import plural

@@ -19,11 +19,11 @@ from collections.abc import Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from actorjobs import _codec as codec
-from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
 from actorjobs._isolation import child_guard
@@ -48,7 +48,7 @@ from actorjobs._model.retry import sole_error
 from actorjobs._model.run import CancelReason
 from actorjobs._support import platform
 from actorjobs._support.framework_hooks import call_with_hooks
-from actorjobs._tasks import start_task
+from actorjobs._tasks import Cancellation, start_task
 from actorjobs.errors import PayloadInvalid, RestartActor
 from actorjobs.telemetry._tracing.agents import flush_sentry, keep_remote_parent
 from actorjobs.telemetry._tracing.tracer import Tracer
@@ -284,9 +284,10 @@ class Child:
         except PayloadInvalid as error:
             return error
         bound = Payloads(payloads) if ctx.chunk else payloads[0]
+        decode = partial(definition.decode_payload, message["payload"], constructor_args, version=message["version"])
         with keep_remote_parent(ctx.job):
             return await handle(
-                definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=self.main_thread
+                definition, bound, constructor_args, ctx, decode=decode, dispatcher=dispatcher, threads=self.main_thread
             )
 
 

@@ -67,6 +67,8 @@ class ProcessPool:
         exception objects. This method raises only `CancelledError`, after killing the
         child.
         """
+        restart = partial(restart_actors, self._services.store)
+        handler = RequestHandler(attempt, self._dispatcher, restart, self._tracer)
         try:
             trace = None if self._tracer is None else self._tracer.inject_context()
             message, *members = (
@@ -76,14 +78,13 @@ class ProcessPool:
                 for run in (attempt, *attempt.members)
             )
             message["members"] = members
-            restart = partial(restart_actors, self._services.store)
-            handler = RequestHandler(attempt, self._dispatcher, restart, self._tracer)
             if isinstance(attempt.slot.actor, ActorProxy):
                 return await attempt.slot.actor.perform(attempt, message, handler)
             kind = ChildKind(definition.isolation or Process(), definition.is_async)
             return await self._perform(kind, message, handler)
         except ProcessDied as error:
-            return error.with_traceback(None)  # The worker's traceback is irrelevant to the child's death.
+            # The worker's traceback is irrelevant to the child's death.
+            return await handler.handle_crash(error.with_traceback(None))
         except Exception as error:
             return error
 

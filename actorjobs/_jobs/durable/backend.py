@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import NamedTuple, Protocol
@@ -42,6 +42,14 @@ class JournalBackend(Protocol):
     async def save(self, entry: Entry) -> bool: ...
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool: ...
+
+    async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
+        """Change the roles of recorded entries, by name."""
+        ...
+
+    async def expect_crash(self, crash: Expiry) -> bool:
+        """Have the worker record `crash` if this child process dies during the try."""
+        ...
 
     async def wait(self, wait: Wait) -> WaitResult | None:
         """Complete a wait if possible, and otherwise record it as pending."""

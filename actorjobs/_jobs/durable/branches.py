@@ -48,8 +48,18 @@ class Branch:
     has_seen_cancel: bool = False
     is_resuming: bool = False
     """Whether the branch has only replayed, so its next step may have been cut off."""
-    is_handling_error: bool = False
-    """Whether the current operation is in an `except` block, so it may be compensating."""
+    handled_error: BaseException | None = None
+    """The error in whose `except` or `finally` block the current operation is."""
+    responses: set[str] = field(default_factory=set[str])
+    """The steps that have run in such blocks since the last ordinary operation."""
+    setbacks: set[str] = field(default_factory=set[str])
+    """The failures and timeouts that the handler has not moved past."""
+    skipped: list[str] = field(default_factory=list[str])
+    """The operations that were skipped since the last recorded one. See `Position`."""
+    last_seq: int = 0
+    """The `seq` of the last recorded outcome that the branch has seen."""
+    has_stable_path: bool = True
+    """Whether `path` is the same in every attempt, which it is not in `ctx.branches()`."""
     parent: Branch | None = None
     forks: int = 0
     children: int = 0
@@ -255,11 +265,18 @@ class Fork:
             self._scheduler.adjust(1)
         else:  # The first child takes over the parent's turn, and follows all earlier children.
             parent.forks += 1
+            parent.setbacks.clear()
         parent.children += 1
         path = branch_path(parent.path, parent.forks, self._started)
         self._started += 1
         branch = Branch(
-            parent.gate, path, parent=parent, has_seen_cancel=parent.has_seen_cancel, is_resuming=parent.is_resuming
+            parent.gate,
+            path,
+            parent=parent,
+            has_seen_cancel=parent.has_seen_cancel,
+            is_resuming=parent.is_resuming,
+            last_seq=parent.last_seq,
+            has_stable_path=not self._scheduler.groups,
         )
         task = start_task(_run_branch(branch, work))
         self._tasks.add(task)
@@ -275,6 +292,10 @@ class Fork:
         parent.children -= 1
         parent.has_seen_cancel |= branch.has_seen_cancel
         parent.is_resuming &= branch.is_resuming
+        parent.responses |= branch.responses
+        parent.setbacks |= branch.setbacks
+        parent.skipped += branch.skipped
+        parent.last_seq = max(parent.last_seq, branch.last_seq)
         if parent.children:  # The last child hands its turn back to the parent.
             self._scheduler.adjust(-1)
 

@@ -32,6 +32,7 @@ from actorjobs._jobs.durable import waits
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.branches import Branch, BranchOutcome, Fork, discard
 from actorjobs._jobs.durable.journal import AwaitGuard, Journal, JournalOptions
+from actorjobs._jobs.durable.position import Placeholder
 from actorjobs._jobs.durable.steps import Step, StepTry, on_loop, run_step, run_step_sync
 from actorjobs._jobs.durable.values import is_async, return_codec, type_codec
 from actorjobs._jobs.durable.waits import MessageSource, Received
@@ -291,6 +292,8 @@ class DurableContext(JobContext[C]):
         Inside a step, a slash and the step's name are appended to the run's key, so
         every try of a step has the same key and no two steps share one. Read it inside
         the step's function: as an argument of `step`, it would be the run's key.
+
+        The replay of a run that has compensated gets a new key.
         """
         current = self._running_step
         return self._idempotency_key if current is None else f"{self._idempotency_key}/{current.step.name}"
@@ -351,6 +354,7 @@ class DurableContext(JobContext[C]):
             return current.stream_source
         if isinstance(branch := effect_scope.get(), Branch):
             journal.gate.check()
+            journal.position.stop_dry_run()
             # Omit the fork numbers, which depend on timing in `ctx.branches()`.
             path = "/".join(part.partition(".")[2] for part in branch.path.split("/"))
             return Source(branch=f"/{path}", call=journal.calls)
@@ -360,6 +364,12 @@ class DurableContext(JobContext[C]):
                 "unknown. Start the thread with asyncio.to_thread() or contextvars.copy_context().run()."
             )
         return super()._stream_source()
+
+    async def complete_in(self, tx: Transaction, result: Any = None) -> None:
+        """Mark the run as succeeded inside your own transaction. See `JobContext.complete_in`."""
+        if self._running_step is None:
+            self._journal.check_completion()
+        await super().complete_in(tx, result)
 
     async def record_step_in(self, tx: Transaction, result: Any = None) -> None:
         """Record the running step's result inside your own transaction.
@@ -523,7 +533,11 @@ class DurableContext(JobContext[C]):
     def _send_once_sync(self, request: DispatchRequest[Any]) -> tuple[str, bool]:
         return self._on_loop(partial(self._send_once, request))
 
-    def _child_handle(self, name: str, request: DispatchRequest[R], recorded: tuple[str, bool]) -> RunHandle[R]:
+    def _child_handle(
+        self, name: str, request: DispatchRequest[R], recorded: tuple[str, bool] | Placeholder
+    ) -> RunHandle[R]:
+        if isinstance(recorded, Placeholder):
+            recorded = request.envelope.id, False
         handle = RunHandle(recorded[0], job=request.envelope.job, decode=request.decode, existing=recorded[1])
         self._dispatch_names[handle] = name
         return handle
@@ -776,8 +790,9 @@ class DurableContext(JobContext[C]):
         failed = [outcome for outcome in outcomes if outcome.error is not None]
         if failed:
             # No branch receives the cancellation again, so only a failed compensation may hide it.
-            first = min(failed, key=_error_precedence)
-            raise cast("BaseException", first.error)
+            errors = [cast("BaseException", outcome.error) for outcome in sorted(failed, key=_error_precedence)]
+            journal.compensation.join(errors)
+            raise errors[0]
         return [outcome.value for outcome in outcomes]
 
     @asynccontextmanager

@@ -21,11 +21,22 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.branches import TIMEOUT_ADVICE, Blocker, Branch, Scheduler
+from actorjobs._jobs.durable.compensation import Compensation
 from actorjobs._jobs.durable.gate import Gate
+from actorjobs._jobs.durable.position import Course, Placeholder, Position
 from actorjobs._jobs.durable.transactions import has_open_transaction, track_connections
 from actorjobs._jobs.durable.values import decode_failure, describe_failure, encode_failure
 from actorjobs._jobs.payloads import ParametersPayload
-from actorjobs._model.journal import Entry, StepKind, StepState, are_concurrent
+from actorjobs._model.journal import (
+    COMPENSATION_ROLES,
+    DEADLINE_EXCEEDED,
+    STEP_KINDS,
+    Entry,
+    Role,
+    StepKind,
+    StepState,
+    are_concurrent,
+)
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
@@ -35,11 +46,12 @@ from actorjobs.errors import (
     Cancel,
     ContinueAsNew,
     EncryptionKeyMissing,
-    FlowControl,
+    Fail,
     IgnoredCancellation,
     LeaseLost,
     NotDurable,
     PayloadInvalid,
+    RestartActor,
     RunCanceled,
     RunFailed,
     Snooze,
@@ -55,7 +67,6 @@ PENDING = StepState.PENDING.value
 DONE = StepState.DONE.value
 FAILED = StepState.FAILED.value
 CANCELED = StepState.CANCELED.value
-_STEP_KINDS = (StepKind.STEP, StepKind.DISPATCH)
 
 OPEN_TRANSACTION_ADVICE = (
     "A rollback would undo work that is recorded as done. "
@@ -73,6 +84,7 @@ class JournalOptions(NamedTuple):
         timeout: The default time limit per try, in seconds.
         inserted_at: The time of the dispatch, from which the job's deadline is measured.
         is_new: Whether the journal is known to be empty, which saves a query.
+        is_last_chance: Whether another lost worker would make the run poison.
         payload: The payload as JSON text, for redaction.
         constructor_args: The constructor arguments as JSON text.
     """
@@ -82,6 +94,7 @@ class JournalOptions(NamedTuple):
     timeout: float | None = None
     inserted_at: datetime | None = None
     is_new: bool = True
+    is_last_chance: bool = False
     payload: str | None = None
     constructor_args: str | None = None
 
@@ -124,7 +137,9 @@ class Journal:
         self.skipped: str | None = None
         """The name of an operation that was discarded without being awaited."""
         self.calls = 0
-        """The number of calls of the handler, which only tests repeat."""
+        """The number of calls of the handler, which dry runs and tests repeat."""
+        self.position = Position(self.scheduler.wake_all)
+        self.compensation = Compensation()
         self._root = Branch(self.gate)
         self._seq = 0
         self._steps: set[str] = set()
@@ -135,8 +150,15 @@ class Journal:
         self._is_cancel_requested = False
         self._is_overdue = False
         self._was_interrupted = False
-        self._handled: dict[int, BaseException] = {}
-        """The exceptions that the handler was handling when it ran an operation."""
+        self._passed: str | None = None
+        """The last operation that was exempt from the cancellation, because a release added it."""
+        self._has_skipped_wait = False
+        self._is_final = False
+        """Whether a retry would only replay the handler's error, or ignore its compensation."""
+        self._permanent: dict[int, BaseException] = {}
+        """The errors that were passed to `forbid_retry`, by ID."""
+        self._outer_error: BaseException | None = None
+        """The error that the code around the event loop is handling, if any."""
         self._failure: BaseException | None = None
         """The error of the try that has ended the attempt, for middleware to see."""
 
@@ -156,17 +178,85 @@ class Journal:
             timer = self.backend.call_later(remaining, self._on_deadline)
         try:
             with self._supervise():
-                call = self.scheduler.awaitables[self._root] = handler()
-                result = await call
+                result = await self._call_handler(handler)
         finally:
             if timer is not None:
                 timer.cancel()
         self._warn_about_unused_steps()
         return result
 
+    async def _call_handler(self, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Call the handler, and call it again if the call has turned into a dry run."""
+        while True:
+            try:
+                call = self.scheduler.awaitables[self._root] = handler()
+                result = await call
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                if await self._finish_call(error):
+                    raise
+            else:
+                if await self._finish_call(None):
+                    return result
+            del self.scheduler.awaitables[self._root]
+            effect_scope.set(self._begin_call())
+
+    def _begin_call(self) -> Branch:
+        """Reset the state of a call of the handler, and return its root branch."""
+        self.calls += 1
+        self._steps.clear()
+        self._repeats.clear()
+        self.skipped = None
+        self._has_skipped_wait = False
+        self._outer_error = sys.exception()
+        self.position.reset(entry for entry in self.entries.values() if entry.role not in COMPENSATION_ROLES)
+        self.compensation = Compensation(self.entries.values())
+        self._root = Branch(
+            self.gate,
+            owner=asyncio.current_task() if self.is_async else None,
+            is_resuming=self._was_interrupted and bool(self.entries),
+        )
+        return self._root
+
+    async def _finish_call(self, error: BaseException | None) -> bool:
+        """Record how the handler has ended. Return `False` if the call was a dry run."""
+        if not self.gate.is_open:
+            self.gate.has_interrupted |= self.position.is_dry_run or bool(self.compensation.unreached.entries)
+            return True
+        if self.position.is_dry_run:
+            self.position.finish_dry_run(error)
+            return False
+        if isinstance(error, ContinueAsNew):
+            error = None
+        roles = self.compensation.conclude(self.entries, self._root, error, overdue=self._is_overdue)
+        await self._set_roles(
+            {name: roles.get(name) for name, entry in self.entries.items() if entry.role or name in roles}
+        )
+        self._is_final = bool(roles) or not self.compensation.trace(error).isdisjoint(self._permanent)
+        if self.compensation.refusal is not None and Role.STALLED not in roles.values():
+            self.gate.fail(self.compensation.refusal)
+        elif self._passed is not None and not (roles or self._root.has_seen_cancel) and self.position.is_short:
+            message = (
+                f"The handler ended after {self._passed!r}, which a release has added, before it could receive the "
+                "run's cancellation. It has not compensated. Let the handler reach its recorded operations, and retry."
+            )
+            fault = NotDurable(message)
+            fault.__cause__ = error
+            self.gate.fail(fault)
+        return True
+
+    async def _set_roles(self, roles: Mapping[str, str | None]) -> None:
+        changed = {
+            name: role for name, role in roles.items() if name in self.entries and self.entries[name].role != role
+        }
+        if changed:
+            await self.call(self.backend.set_roles(changed))
+            self.entries |= {name: self.entries[name]._replace(role=role) for name, role in changed.items()}
+
     def _warn_about_unused_steps(self) -> None:
         """Log the only sign of a renamed step, or of names that differ between attempts."""
-        unused = sorted(name for name in self.entries.keys() - self._steps if self.entries[name].kind in _STEP_KINDS)
+        unused = sorted(name for name in self.entries.keys() - self._steps if self.entries[name].kind in STEP_KINDS)
         if unused:
             self.ctx.log.warning(
                 "Run %s has recorded steps that its handler no longer uses: %s. A renamed step runs again.",
@@ -190,17 +280,8 @@ class Journal:
     def _supervise(self) -> Generator[None]:
         gate = self.gate
         track_connections()
-        self.calls += 1
-        self._steps.clear()
-        self._repeats.clear()
-        self.skipped = None
         gate.is_finished = False
-        self._root = Branch(
-            gate,
-            owner=asyncio.current_task() if self.is_async else None,
-            is_resuming=self._was_interrupted and bool(self.entries),
-        )
-        token = effect_scope.set(self._root)
+        token = effect_scope.set(self._begin_call())
         try:
             yield
             if self.skipped is not None:
@@ -239,7 +320,9 @@ class Journal:
         finally:
             self.gate.is_finished = True
             self.on_signal = None
-            self._handled.clear()
+            self._permanent.clear()
+            self.compensation = Compensation()
+            self._root.handled_error = None
             self._failure = None
 
     def _conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
@@ -269,27 +352,14 @@ class Journal:
                 return self._continue_as_new(error)
             case StepFailed() | RunFailed():
                 return _dead_letter(codec.truncate_error(raised))
-            case _ if self._is_compensated(raised) and not isinstance(error, FlowControl):
-                # The handler has compensated for this error. If a retry did not raise it
-                # again, the run would continue as if the compensation had not happened.
+            case _ if self._is_final and not isinstance(error, Cancel | Fail | RestartActor):
                 return _dead_letter(codec.truncate_error(raised))
             case _:
                 return raised
 
     def forbid_retry(self, error: BaseException) -> None:
         """Dead-letter the run if the handler does not catch this error."""
-        self._handled[id(error)] = error
-
-    def _is_compensated(self, error: BaseException | None) -> bool:
-        """Return `True` if an operation has reacted to this error, or to one that it wraps."""
-        seen: set[int] = set()
-        while error is not None and id(error) not in seen:
-            # Every attempt sees the same recorded outcomes, so it is safe to react to them.
-            if id(error) in self._handled and not isinstance(error, StepFailed | RunFailed | RunCanceled):
-                return True
-            seen.add(id(error))
-            error = error.__cause__ or error.__context__
-        return False
+        self._permanent[id(error)] = error
 
     def _continue_as_new(self, request: ContinueAsNew) -> AttemptResult:
         definition = self.options.definition
@@ -367,7 +437,7 @@ class Journal:
     @property
     def is_repeating(self) -> bool:
         """Whether the caller is between operations, ahead of a recorded operation."""
-        return bool(self._unreached) and isinstance(effect_scope.get(), Branch)
+        return (bool(self._unreached) or self.position.is_dry_run) and isinstance(effect_scope.get(), Branch)
 
     # Names and branches
 
@@ -404,21 +474,27 @@ class Journal:
             return self._root
         if not isinstance(branch, Branch) or branch.gate is not gate:
             self._reject_caller(name, is_in_step=branch is not None)
-        gate.check()
         caller = threading.current_thread() if in_thread else asyncio.current_task()
+        if gate.is_finished and branch.owner not in (None, caller) and self.ctx.cancel_reason is None:
+            message = f"{name!r} is in a task of your own that the handler never awaited. Use `await ctx.gather(...)`."
+            gate.fault = gate.fault or NotDurable(message)
+        gate.check()
         if branch.owner is None and in_thread:
             branch.owner = caller
         if branch.owner is not caller or branch.children:
             self._reject_caller(name, is_in_step=False)
         if (in_thread or branch.connections) and has_open_transaction(branch.connections, in_thread=in_thread):
             gate.reject(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
-        if (handled := sys.exception()) is not None:
-            self._handled[id(handled)] = handled
+        handled = None if sys.exception() is self._outer_error else sys.exception()
+        if handled is not None:
             self.skipped = None  # The error may have discarded it, for example among the arguments of `gather`.
         elif self.skipped is not None:
             self._reject_skipped()
-        parent = branch.parent
-        branch.is_handling_error = handled is not None or (parent is not None and parent.is_handling_error)
+        if not branch.is_borrowed:  # Only the owner's task has the exception.
+            inherited = None if branch.parent is None else branch.parent.handled_error
+            branch.handled_error = inherited if handled is None else handled
+        if branch.handled_error is None:
+            self.compensation.carry_on(branch)
         return branch
 
     def _reject_skipped(self) -> NoReturn:
@@ -460,11 +536,13 @@ class Journal:
         Raises:
             RunCanceled: The recorded outcome is a cancellation.
         """
+        self.compensation.reach(name, kind, branch)
         entry = self.entries.get(name)
         if entry is None:
             self._unreached.clear()  # The remaining entries may belong to steps that no longer exist.
             return None
         self._unreached.discard(name)
+        self.position.reach(entry, branch)
         if entry.kind != kind:
             self.gate.reject(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
         if entry.state == PENDING:
@@ -472,20 +550,72 @@ class Journal:
             return None
         if entry.state == CANCELED:
             branch.has_seen_cancel |= not decode_failure(entry).matches(Cancel)
-            raise RunCanceled(codec.decode_error(entry.error or "").message)
+            reason = codec.decode_error(entry.error or "").message
+            raise self.compensation.record_failure(name, RunCanceled(reason), branch)
         return entry
+
+    async def admit(self, name: str, kind: str, branch: Branch) -> Course:
+        """Return the course of an operation that has no outcome yet.
+
+        Raises:
+            StepFailed: The operation would continue past a recorded compensation. The
+                error leads the handler back into that compensation, so that it can finish.
+        """
+        compensation = self.compensation
+        if compensation.fallbacks and not (self.position.is_dry_run or compensation.refusal):
+            roles = dict.fromkeys(compensation.fallbacks)
+            compensation.fallbacks.clear()
+            await self._set_roles(roles)
+        self.gate.check()
+        is_forward = branch.handled_error is None
+        is_past = is_forward and bool(compensation.unreached.in_sequence_with(branch))
+        course = Course.RUN
+        if self.position.is_dry_run or is_past or (is_forward and self.must_cancel(branch)):
+            course = self.position.locate(name, kind, branch, self.entries.get(name), compensating=is_past)
+        if course is Course.PASS:
+            self._passed = name if self.must_cancel(branch) else None
+            return Course.SKIP if self._has_skipped_wait else course  # It may depend on the skipped message.
+        is_astray = compensation.refusal is not None and (is_forward or not compensation.is_resumed)
+        if course is Course.RUN and (is_past or (is_astray and name not in self.entries)):
+            refusal = compensation.refuse(f"continue with {name!r}")
+            raise (
+                refusal
+                if is_astray and not branch.path
+                else StepFailed(name, message=str(refusal), failures=0, types=())
+            )
+        return course
+
+    def check_completion(self) -> None:
+        """Unwind a handler that must not commit the success of its run."""
+        self.position.stop_dry_run(complete=True)
+        if self.compensation.unreached.entries:
+            raise self.compensation.refuse("complete the run")
+
+    def skip(self, name: str, kind: str) -> Any:
+        """Return the placeholder for the result of an operation that did not run."""
+        self._has_skipped_wait |= kind == StepKind.WAIT
+
+        def on_use() -> NoReturn:
+            self.position.stop_dry_run()
+            self.gate.reject(
+                f"The run cannot compensate, because its handler first needs the result of {name!r}. A release has "
+                "added a wait for a message that has not arrived. Send the message, and retry the run."
+            )
+
+        return Placeholder(on_use)
 
     def draft(self, name: str, kind: str, branch: Branch) -> Entry:
         """Return the pending entry with this name, or a new one that is not recorded."""
         entry = self.entries.get(name)
+        role = Role.COMPENSATING.value if branch.handled_error is not None and kind in STEP_KINDS else None
         if entry is not None:
-            return entry._replace(branch=branch.path, started_at=entry.started_at or self.backend.now())
+            return entry._replace(branch=branch.path, role=role, started_at=entry.started_at or self.backend.now())
         if len(self.entries) >= MAX_ENTRIES:
             self.gate.reject(
                 f"The journal has reached its limit of {MAX_ENTRIES:,} entries. Raise aj.ContinueAsNew(...) to start "
                 "a new journal, or process many items in one step and call ctx.checkpoint() inside it."
             )
-        return Entry(name, kind, branch=branch.path, started_at=self.backend.now())
+        return Entry(name, kind, branch=branch.path, started_at=self.backend.now(), role=role)
 
     def next_seq(self) -> int:
         self._seq += 1
@@ -563,7 +693,7 @@ class Journal:
         """Record the run's cancellation, or a step's `Cancel`, as an operation's outcome."""
         kind = RunCanceled if reason is None else Cancel
         if reason is None:
-            reason = "The run was canceled." if self._is_cancel_requested else "The run has exceeded its deadline."
+            reason = "The run was canceled." if self._is_cancel_requested else DEADLINE_EXCEEDED
         error = encode_failure(ErrorInfo(name=RunCanceled.__name__, message=reason), kind)
         await self.save(draft._replace(state=CANCELED, seq=self.next_seq(), error=error))
 

@@ -29,13 +29,11 @@ async def borrow_branch(ctx: DurableContext[Any], name: str) -> AsyncGenerator[B
     if branch.is_borrowed:
         branch.gate.reject(f"{name!r} runs concurrently with other work in its branch. Use `await ctx.gather(...)`.")
     owner = branch.owner
-    is_handling_error = branch.is_handling_error
     has_seen_cancel = branch.has_seen_cancel
     branch.owner = asyncio.current_task()
     branch.is_borrowed = True
     try:
         async with ctx.branches() as group:
-            branch.is_handling_error = is_handling_error  # Only the owner's task has the exception.
             try:
                 yield group
             except RunCanceled:

@@ -21,6 +21,7 @@ from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure, discard
 from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
+from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
 from actorjobs._model.journal import GENERATED_KEY, Entry, effect_digest, step_digest
@@ -33,6 +34,7 @@ from actorjobs._support.clock import Timer
 from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
 from actorjobs._support.lifetime import extend_lifetime
 from actorjobs._support.threads import ThreadCall
+from actorjobs._tasks import Cancellation
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -45,6 +47,7 @@ from actorjobs.errors import (
     LeaseLost,
     NotDurable,
     PayloadInvalid,
+    ProcessDied,
     RestartActor,
     ResultInvalid,
     RetryLater,
@@ -217,9 +220,10 @@ class StepTry:
             error=draft.error,
             hidden_fields=hidden_fields_of(returns, self.hidden_fields),
             started_at=draft.started_at,
+            role=draft.role,
         )
 
-    def failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> Expiry:
+    def failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED, *, redact: bool = True) -> Expiry:
         """Return the entry for an error, and the result that reports it as an attempt."""
         journal = self.journal
         now = journal.backend.now()
@@ -232,7 +236,7 @@ class StepTry:
         elapsed = (now - (self.entry.started_at or now)).total_seconds()
         is_exhausted = failures >= self.retry.attempts or exceeds_max_elapsed(self.retry, elapsed, delay)
         is_final = is_exhausted or not is_retryable
-        info = journal.redact(codec.truncate_error(error))
+        info = journal.redact(codec.truncate_error(error)) if redact else codec.truncate_error(error)
         entry = self.entry._replace(
             state=FAILED if is_final else PENDING,
             seq=journal.next_seq(),
@@ -256,7 +260,13 @@ class StepTry:
 
     def expiry(self) -> Expiry:
         """Return what to record if the try has to be abandoned with its attempt."""
-        entry, result = self.failure(self.timeout_error(), Outcome.TIMED_OUT)
+        return self._end_attempt(*self.failure(self.timeout_error(), Outcome.TIMED_OUT))
+
+    def crash(self) -> Expiry:
+        """Return what to record if the try's process dies. The worker adds the message."""
+        return self._end_attempt(*self.failure(ProcessDied(), redact=False))
+
+    def _end_attempt(self, entry: Entry, result: AttemptResult) -> Expiry:
         # Other branches are cut off too, and need not wait for this step's backoff.
         delay = 0.0 if self.branch.path else result.delay
         return Expiry(entry, replace(result, delay=delay, suspension=Suspension()))
@@ -306,7 +316,7 @@ async def run_step(journal: Journal, step: Step, guard: AwaitGuard) -> Any:
                 finally:
                     _finish(current)
         entry = journal.find(step.name, step.kind, branch)
-    return _outcome(journal, step, entry)
+    return _outcome(journal, branch, step, entry)
 
 
 def run_step_sync(journal: Journal, step: Step) -> Any:
@@ -330,7 +340,7 @@ def run_step_sync(journal: Journal, step: Step) -> Any:
                 current.check_canceled()  # The gate may have closed while this thread was waking up.
                 current.outcome = BranchOutcome(current.call_in_thread())
         entry = journal.find(step.name, step.kind, branch)
-    return _outcome(journal, step, entry)
+    return _outcome(journal, branch, step, entry)
 
 
 def on_loop(journal: Journal, make: Callable[[], Awaitable[T]]) -> T:
@@ -361,7 +371,7 @@ async def _start(
     `is_blocking` means that the only way to stop the try is to end the attempt.
 
     Returns:
-        The try, or `None` if the step has a final outcome.
+        The try, or `None` if the step has a final outcome or is skipped.
     """
     scheduler = journal.scheduler
     while True:
@@ -369,11 +379,14 @@ async def _start(
         entry = journal.entries.get(step.name)
         if entry is not None and entry.state != PENDING:
             return None
+        course = await journal.admit(step.name, step.kind, branch)
+        if course is Course.SKIP:
+            return None
         # An earlier attempt may have been cut off in this step. It has to finish before a
         # cancellation is delivered, or the handler could not compensate for its effect.
         due_at = None if entry is None else entry.due_at
         may_have_started = branch.is_resuming if entry is None else due_at is None
-        is_shielded = step.shield or branch.is_handling_error
+        is_shielded = step.shield or branch.handled_error is not None or course is Course.PASS
         if journal.must_cancel(branch) and not (may_have_started or is_shielded):
             await journal.cancel(journal.draft(step.name, step.kind, branch))
         elif scheduler.is_draining and entry is None and not may_have_started:
@@ -384,20 +397,31 @@ async def _start(
             failure = None
         elif scheduler.is_draining:
             await scheduler.park(Blocker(step.name, journal.backend.now(), is_drained=True))
-        elif due_at is not None or not journal.entries:
-            # A pending entry without a due time means that a try has started. The first step
-            # needs one too, because a run without a journal is canceled without compensation.
+        elif due_at is not None or (entry is None and _must_record_start(journal, branch)):
+            # A pending entry without a due time means that a try has started.
             draft = journal.draft(step.name, step.kind, branch)
             await journal.save(draft._replace(seq=journal.next_seq(), due_at=None))
         else:
             break
-    branch.is_resuming = False
+    branch.is_resuming &= course is Course.PASS
     current = StepTry(journal, branch, step)
+    if journal.backend.is_isolated:
+        await journal.call(journal.backend.expect_crash(current.crash()))
+        journal.gate.check()
     if current.timeout is not None:
         seconds = current.timeout if is_blocking else current.timeout + CLEANUP_SECONDS
         current.watchdog = journal.backend.watch(seconds, current.expiry)
     journal.gate.step_started()
     return current
+
+
+def _must_record_start(journal: Journal, branch: Branch) -> bool:
+    """Return `True` if a step's first try is worth an extra write.
+
+    A run without a journal is canceled without compensation, a compensation must survive
+    a crash, and a run's last lost attempt is charged to the step that was running.
+    """
+    return not journal.entries or branch.handled_error is not None or journal.options.is_last_chance
 
 
 def _finish(current: StepTry) -> None:
@@ -418,13 +442,12 @@ async def _call(current: StepTry, *, can_cancel: bool) -> Any:
     if current.timeout is None or not can_cancel:
         return await _invoke(current)
     backend = current.journal.backend
-    limit = asyncio.timeout(None)
-    timer = backend.call_later(current.timeout, lambda: limit.reschedule(0))
+    cancellation = Cancellation(cast("asyncio.Task[Any]", asyncio.current_task()))
+    timer = backend.call_later(current.timeout, cancellation.request)
     try:
-        async with limit:
-            return await _invoke(current)
-    except TimeoutError as error:
-        if not limit.expired():
+        return await _invoke(current)
+    except (asyncio.CancelledError, TimeoutError) as error:
+        if not cancellation.withdraw():
             raise
         current.has_timed_out = True
         backend.replace_actor()
@@ -432,9 +455,10 @@ async def _call(current: StepTry, *, can_cancel: bool) -> Any:
             backend.interrupt(CancelReason.TIMEOUT)  # The attempt may be waiting for this step after a lost lease.
         elif current.thread is not None and current.thread.threads.is_exclusive:
             await current.thread.wait()  # If this takes too long, the watchdog ends the attempt.
-        raise current.timeout_error() from error.__cause__
+        raise current.timeout_error() from error
     finally:
         timer.cancel()
+        cancellation.withdraw()
 
 
 async def _invoke(current: StepTry) -> Any:
@@ -568,11 +592,12 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
     return Failure(error, result) if entry.state == PENDING else None
 
 
-def _outcome(journal: Journal, step: Step, entry: Entry | None) -> Any:
+def _outcome(journal: Journal, branch: Branch, step: Step, entry: Entry | None) -> Any:
     """Return the result in a final entry, or raise its `StepFailed`."""
-    assert entry is not None
+    if entry is None:
+        return journal.skip(step.name, step.kind)
     if entry.state == FAILED:
-        raise decode_failure(entry)
+        raise journal.compensation.record_failure(step.name, decode_failure(entry), branch)
     try:
         return step.returns.decode(entry.result or "null")
     except ResultInvalid as error:

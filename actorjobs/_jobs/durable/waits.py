@@ -15,6 +15,7 @@ from actorjobs._jobs.context import Signal
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.durable.branches import Blocker, Branch
 from actorjobs._jobs.durable.journal import DONE, FAILED, PENDING, Journal
+from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.values import encode_names, hidden_fields_of
 from actorjobs._model.journal import Entry, StepKind, Wait, is_followed
 from actorjobs._model.run import RunState
@@ -50,7 +51,8 @@ async def sleep(journal: Journal, branch: Branch, name: str, until: float | date
     name = journal.claim_repeatable(name, branch)
     while journal.find(name, SLEEP, branch) is None:
         with journal.operation(name):
-            journal.gate.check()
+            if await journal.admit(name, SLEEP, branch) is not Course.RUN:
+                return
             branch.is_resuming = False
             entry = journal.draft(name, SLEEP, branch)
             due_at = entry.due_at or _resolve(journal, until)
@@ -77,8 +79,13 @@ async def wait(
     while True:
         entry = journal.find(name, WAIT, branch)
         if entry is not None:
+            if entry.source is None:
+                branch.setbacks.add(name)
             try:
                 return _decode(journal, entry, sources)
+            except (RunFailed, ResultInvalid) as error:
+                journal.compensation.record_failure(name, error, branch)
+                raise
             except _Mismatch as mismatch:
                 reason = str(mismatch)
             if is_followed(entry, journal.entries.values()):
@@ -89,7 +96,9 @@ async def wait(
             with journal.operation(name):
                 await _reject(journal, entry, reason)
         with journal.operation(name):
-            await _complete(journal, branch, name, sources, timeout)
+            if not await _complete(journal, branch, name, sources, timeout):
+                placeholder = journal.skip(name, WAIT)
+                return Received(source=placeholder, value=placeholder)
 
 
 async def _reject(journal: Journal, entry: Entry, reason: str) -> None:
@@ -107,22 +116,25 @@ async def _complete(
     name: str,
     sources: Sequence[MessageSource | RunHandle[Any]],
     timeout: float | None,
-) -> None:
-    """Wait until the entry is final."""
+) -> bool:
+    """Wait until the entry is final, or return `False` if the wait is skipped."""
     messages = tuple(source.name for source in sources if isinstance(source, MessageSource))
     runs = tuple(source.id for source in sources if isinstance(source, RunHandle))
     hidden_fields = _hidden_fields(sources)
     # A handler that waits for many runs would otherwise query each of them whenever one finishes.
     is_current = not messages and set(journal.unchanged.pop(name, ())) == set(runs)
-    branch.is_resuming = False
     while name not in journal.entries or journal.entries[name].state == PENDING:
-        journal.gate.check()
+        course = await journal.admit(name, WAIT, branch)
+        is_ahead = course is Course.PASS
+        if course is Course.SKIP or (is_ahead and is_current and not runs):  # A message may never arrive.
+            return False
+        branch.is_resuming &= is_ahead
         entry = journal.draft(name, WAIT, branch)
         is_new = name not in journal.entries
         if is_new and timeout is not None:
             entry = entry._replace(due_at=_resolve(journal, timeout))
         is_due = entry.due_at is not None and not journal.scheduler.seconds_until(entry.due_at)
-        if journal.must_cancel(branch):
+        if journal.must_cancel(branch) and not is_ahead:
             await journal.cancel(entry)
         elif is_current and not (is_due or is_new):
             await journal.scheduler.park(Blocker(name, entry.due_at, is_wait=True))
@@ -130,7 +142,9 @@ async def _complete(
         else:
             entry = entry._replace(seq=journal.next_seq(), hidden_fields=hidden_fields)
             # A canceled run must not take a message, unless it is already compensating.
-            request = Wait(entry, messages, runs, is_new, is_due, is_cancelable=not branch.has_seen_cancel)
+            request = Wait(
+                entry, messages, runs, is_new, is_due, is_cancelable=not (branch.has_seen_cancel or is_ahead)
+            )
             result = await journal.call(journal.backend.wait(request))
             journal.remember(result.entry)
             if result.is_cancel_requested:
@@ -139,6 +153,7 @@ async def _complete(
                 journal.gate.reject(result.deadlock)
             is_current = True
     journal.gate.check()
+    return True
 
 
 def _hidden_fields(sources: Sequence[MessageSource | RunHandle[Any]]) -> str | None:

@@ -56,7 +56,7 @@ from actorjobs._store.sql.rows import (
 from actorjobs._store.versions.keys import is_repeated
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
-from actorjobs._store.workflows.rewind import end_sleeps, reopen_journals, rewind
+from actorjobs._store.workflows.rewind import check_retries, end_timers, keep_cancellations, reopen_journals, rewind
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs._store.workflows.uniqueness import reinstate_superseded
@@ -367,7 +367,8 @@ class RunStore(Repository):
             The updated run.
 
         Raises:
-            RunStateConflict: The run is not dead-lettered, canceled or expired.
+            RunStateConflict: The run is not dead-lettered, canceled or expired, or its
+                journal forbids the retry.
             DuplicateRun: Another run holds its unique key.
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
@@ -375,6 +376,9 @@ class RunStore(Repository):
         rejected = changes.reopen(self._context, connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
+        for refusal in check_retries(self._context, connection, [run_id], from_step).values():
+            raise refusal
+        keep_cancellations(connection, [row])
         removed = rewind(connection, run_id, from_step)
         if from_step is not None:
             rewind_stream(self._context, connection, row, removed)
@@ -383,17 +387,19 @@ class RunStore(Repository):
     @writes
     def reopen_many(
         self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None
-    ) -> Sequence[Run | DuplicateRun | None]:
+    ) -> Sequence[Run | DuplicateRun | RunStateConflict | None]:
         """Reopen runs in one transaction.
 
         If another run holds a run's unique key, the run's batch waits for that
         duplicate instead.
 
         Returns:
-            For each run, the updated run, a `DuplicateRun` error, or `None` if it is
+            For each run, the updated run, the error that prevents it, or `None` if it is
             missing or in the wrong state.
         """
         rows = [row for row in self._lock_rows(connection, run_ids) if RunState(row["state"]) in REOPENABLE]
+        refused = check_retries(self._context, connection, [row["id"] for row in rows])
+        rows = [row for row in rows if row["id"] not in refused]
         rejected = changes.reopen(self._context, connection, rows, self._context.now(connection), reason, by)
         for row in rows:
             if row["id"] in rejected and row["batch"] is not None and row["replayed_as"] is None:
@@ -401,9 +407,12 @@ class RunStore(Repository):
                 if duplicate_id not in ("", row["id"]):
                     transfer_relations(self._context, connection, row, {"id": duplicate_id})
         reopened = [row for row in rows if row["id"] not in rejected]
+        keep_cancellations(connection, reopened)
         reopen_journals(connection, [row["id"] for row in reopened])
         updated = self._reread(connection, run_ids, reopened)
-        return [rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)]
+        return [
+            refused.get(run_id) or rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)
+        ]
 
     def _lock_rows(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
         """Lock the existing runs in ID order, which prevents deadlocks."""
@@ -431,7 +440,7 @@ class RunStore(Repository):
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         advance(RunState(row["state"]), Transition.RESCHEDULE)
-        for duplicate in self._move(connection, [row], run_at, by).values():
+        for duplicate in self._move(connection, [row], run_at, by, wake=row["state"] == RunState.SCHEDULED).values():
             raise duplicate
         connection.execute(delete(dependencies).where(dependencies.c.dependent_id == row["id"]))
         return self._get(connection, run_id)
@@ -453,14 +462,20 @@ class RunStore(Repository):
         return [rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)]
 
     def _move(
-        self, connection: Connection, rows: Sequence[Row], run_at: datetime | None, by: str | None
+        self,
+        connection: Connection,
+        rows: Sequence[Row],
+        run_at: datetime | None,
+        by: str | None,
+        *,
+        wake: bool = False,
     ) -> dict[str, DuplicateRun]:
         """Reschedule waiting runs, and return the unique key conflicts by run ID."""
         now = self._context.now(connection)
         due = now if run_at is None else max(run_at.astimezone(UTC), now)
         rejected = changes.reschedule(self._context, connection, rows, due, now, by)
         OrderKeys(self._context).assign_pinned(connection, [row["id"] for row in rows])
-        end_sleeps(connection, [row["id"] for row in rows if row["id"] not in rejected], due)
+        end_timers(connection, [row["id"] for row in rows if row["id"] not in rejected], due, wake=wake)
         return rejected
 
     @writes

@@ -344,8 +344,9 @@ steps = Table(
     Column("due_at", UtcDateTime),
     Column("started_at", UtcDateTime),
     Column("at", UtcDateTime, nullable=False),
+    Column("role", ShortText(16)),
 )
-"""The journals of durable runs. See `StepRecord` for the columns."""
+"""The journals of durable runs. See `StepRecord` and `Role` for the columns."""
 
 streams = Table(
     "actorjobs_streams",

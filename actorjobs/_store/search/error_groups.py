@@ -8,6 +8,7 @@ from typing import Any
 
 from sqlalchemy import Connection, func, select
 
+from actorjobs._model.journal import Entry, decide_recovery
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.records import ErrorGroup
@@ -54,15 +55,14 @@ class ErrorGroups(Repository):
         query = self._context.listed_runs.where(runs.c.id.in_({*oldest.values(), *newest.values()}))
         loaded = self._context.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
-        has_steps = select(steps.c.run_id).where(steps.c.run_id.in_(newest.values())).distinct()
-        with_steps = set(connection.execute(has_steps).scalars())
+        resumable = _find_resumable(connection, list(newest.values()))
         return [
             _build_group(
                 group,
                 {state: entry[0] for state, entry in stats[group].items()},
                 failed[first],
                 failed[last],
-                with_steps,
+                resumable,
             )
             for group in largest
             if (first := oldest[group]) in failed and (last := newest[group]) in failed
@@ -91,6 +91,15 @@ class ErrorGroups(Repository):
         return self._context.dialect.index_hint(query, runs, "actorjobs_runs_listed")
 
 
+def _find_resumable(connection: Connection, run_ids: Sequence[str]) -> set[str]:
+    """Return the runs that have a journal, and do not have to start over."""
+    journals: dict[str, list[Entry]] = {}
+    query = select(steps.c.run_id, steps.c.role).where(steps.c.run_id.in_(run_ids)).distinct()
+    for run_id, role in connection.execute(query):
+        journals.setdefault(run_id, []).append(Entry("", "", role=role))
+    return {run_id for run_id, entries in journals.items() if not decide_recovery(entries, None, None).starts_over}
+
+
 def _min_id_at(at: datetime) -> str:
     """Return a lower bound for the IDs that were generated at or after this time."""
     digits = f"{int(at.timestamp() * 1000):012x}"
@@ -98,7 +107,7 @@ def _min_id_at(at: datetime) -> str:
 
 
 def _build_group(
-    group_id: str, counts: Mapping[RunState, int], oldest: Run, newest: Run, with_steps: set[str]
+    group_id: str, counts: Mapping[RunState, int], oldest: Run, newest: Run, resumable: set[str]
 ) -> ErrorGroup:
     last = newest.errors[-1]
     failure_times = [
@@ -113,5 +122,5 @@ def _build_group(
         first_at=min(failure_times, default=oldest.inserted_at),
         last_at=last.attempted_at or newest.inserted_at,
         example=newest.id,
-        remedy="retry" if newest.id in with_steps else "replay",
+        remedy="retry" if newest.id in resumable else "replay",
     )

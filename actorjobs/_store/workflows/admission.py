@@ -15,7 +15,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, has_exclusive_key
-from actorjobs._store.context import StoreContext, record_event
+from actorjobs._store.context import StoreContext, record_event, update_run
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, already_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.columns import among
@@ -31,7 +31,7 @@ from actorjobs._store.workflows.new_dependencies import (
     has_dependencies,
     record_dependencies,
 )
-from actorjobs._store.workflows.rewind import copy_journal
+from actorjobs._store.workflows.rewind import ReplayRefused, copy_journal, plan_replay
 from actorjobs._store.workflows.successors import find_current_holder, take_over
 from actorjobs._store.workflows.uniqueness import (
     find_duplicate,
@@ -120,10 +120,24 @@ class _Result:
     changes: list[_Change] = field(default_factory=list[_Change])
     dependents: list[tuple[Envelope, Accepted | Exception]] | None = None
     """The envelopes with their results, if any of them names another run or a batch."""
+    renewed_keys: dict[str, str] = field(default_factory=dict[str, str])
+    """The `deduplication_key` of each run that starts over after a compensation, by run ID."""
+
+    def plan_successor(self, old_id: str, envelope: Envelope) -> ReplayRefused | None:
+        """Choose the keys of a run that repeats another, or return the error that forbids it."""
+        try:
+            key = plan_replay(self.context, self.connection, old_id, envelope.replay_from)
+        except ReplayRefused as refusal:
+            return refusal
+        if key is not None:
+            self.renewed_keys[envelope.id] = key
+        return None
 
     def add_run(self, new: NewRun) -> Accepted:
         """Record the changes that a newly inserted run causes."""
         envelope, row = new
+        if envelope.id in self.renewed_keys:
+            update_run(self.connection, row, deduplication_key=self.renewed_keys[envelope.id])
         if envelope.replay_of is not None:
             self.successors.append((envelope.replay_of, row["id"]))
             if envelope.replay_from is not None:
@@ -177,11 +191,11 @@ class Admission:
         uniform = isinstance(envelopes, Envelopes)
         envelopes = shared_views(envelopes)
         has_references = any(map(has_dependencies, envelopes))
+        result = _Result(self._context, connection)
         if has_references:
-            envelopes, rows = self._validate(connection, envelopes, rows)
+            envelopes, rows = self._validate(connection, envelopes, rows, result)
         valid = {index: (envelopes[index], row) for index, row in enumerate(rows) if not isinstance(row, Exception)}
 
-        result = _Result(self._context, connection)
         with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_LOCK_TIMEOUT):
             results = {} if uniform else self._follow_releases(connection, valid, result)
             valid = {index: new for index, new in valid.items() if index not in results}
@@ -209,10 +223,14 @@ class Admission:
         }
 
     def _validate(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, result: _Result
     ) -> tuple[Sequence[Envelope], NewRows]:
         """Turn rows with invalid references into errors, and block dependent runs."""
         errors = check_dependencies(self._context, connection, envelopes)
+        replays = [(envelope.replay_of, index) for index, envelope in enumerate(envelopes) if envelope.replay_of]
+        for old_id, index in sorted(replays):  # This locks the old runs, in an order that prevents deadlocks.
+            if index not in errors and (refusal := result.plan_successor(old_id, envelopes[index])):
+                errors[index] = refusal
         return [as_blocked(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
 
     def _limit_lock_wait(
@@ -312,6 +330,9 @@ class Admission:
             if replay is not None:
                 current = {"id": replay, "state": RunState.QUEUED}
         if is_expired or _frees_key(connection, envelope, current):
+            refusal = result.plan_successor(holder["id"], envelope)
+            if refusal is not None and not is_expired:
+                return refusal
             is_unchanged = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]
             statement = update(runs).where(runs.c.id == holder["id"], *is_unchanged)
             if connection.execute(statement.values(idempotency_key=None, key_expires_at=None)).rowcount:

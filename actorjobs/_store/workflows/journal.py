@@ -13,7 +13,17 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
 from actorjobs._model.claims import Claim, Fence, Settlement
-from actorjobs._model.journal import Entry, Snapshot, StepKind, StepRecord, StepState, Wait, WaitResult
+from actorjobs._model.journal import (
+    STEP_KINDS,
+    Entry,
+    Recovery,
+    Snapshot,
+    StepKind,
+    StepRecord,
+    StepState,
+    Wait,
+    WaitResult,
+)
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import (
@@ -31,7 +41,9 @@ from actorjobs._store.sql.cipher import COLUMNS
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
+from actorjobs._store.workflows.rewind import load_recovery
 from actorjobs._store.workflows.waits import WaitGroup, find_deadlock, unregister
 from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
 from actorjobs.errors import EncryptionKeyMissing
@@ -90,6 +102,17 @@ class JournalStore(Repository):
                 if row.state == WAITING_FOR_RUN:
                     unchanged[row.run_id].setdefault(row.name, []).append(row.source)
         return [Snapshot(entries[run_id], unchanged[run_id], *statuses.get(run_id, ())) for run_id in run_ids]
+
+    @reads
+    def exist(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
+        """Return whether each run has a journal."""
+        journaled = find_journaled(connection, run_ids)
+        return [run_id in journaled for run_id in run_ids]
+
+    @reads
+    def recovery(self, connection: Connection, run_id: str) -> Recovery:
+        """Return the ways in which an operator may recover a run."""
+        return load_recovery(self._context, connection, run_id)
 
     def _read_entries(
         self, connection: Connection, query: Any, parameters: Mapping[str, Any]
@@ -171,6 +194,42 @@ class JournalStore(Repository):
             return True
 
         return await self._user_transactions.run(tx, work)
+
+    @writes
+    def set_roles(
+        self, connection: Connection, requests: Sequence[tuple[Fence, Mapping[str, str | None]]]
+    ) -> Sequence[bool | RowLocked]:
+        """Change the roles of entries, and return whether each attempt still owns its run."""
+        locked, skipped = lock_runs(
+            self._context, connection, {fence.run_id for fence, _ in requests}, skip_locked=True
+        )
+        rows = [
+            {"of_run": fence.run_id, "of_entry": name, "role": role and str(role)}
+            for fence, roles in requests
+            if _is_owned(fence, locked)
+            for name, role in roles.items()
+        ]
+        if rows:
+            is_entry = steps.c.run_id == bindparam("of_run"), steps.c.name == bindparam("of_entry")
+            connection.execute(update(steps).where(*is_entry), rows)
+        return [RowLocked() if fence.run_id in skipped else _is_owned(fence, locked) for fence, _ in requests]
+
+    @writes
+    def fail_running_steps(self, connection: Connection, fence: Fence, error: str) -> bool:
+        """Fail the steps that a lost attempt was running, and return whether it has a failed step."""
+        is_step = steps.c.run_id == fence.run_id, steps.c.kind.in_([kind.value for kind in STEP_KINDS])
+        if _is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=True)[0]):
+            values = {
+                "state": StepState.FAILED.value,
+                "attempt": fence.attempt,
+                "failures": steps.c.failures + 1,
+                "error": self._entry_to_row(fence, Entry("", "", error=error))["error"],
+            }
+            connection.execute(update(steps).where(*is_step, _IS_PENDING, steps.c.due_at.is_(None)).values(values))
+        # Another worker may be rescuing the same attempt, and must come to the same result.
+        is_running = _IS_PENDING & steps.c.due_at.is_(None)
+        has_failed = (steps.c.state == StepState.FAILED.value) & (steps.c.attempt == fence.attempt)
+        return bool(connection.scalar(select(exists().where(*is_step, is_running | has_failed))))
 
     @writes
     def forgive_if_progressed(self, connection: Connection, claim: Claim) -> Claim:

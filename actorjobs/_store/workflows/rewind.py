@@ -10,26 +10,38 @@ from sqlalchemy import Connection, bindparam, case, delete, insert, select, upda
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import (
+    COMPENSATION_ROLES,
     GENERATED_KEY,
+    STEP_KINDS,
+    Entry,
+    Recovery,
+    Role,
     StepKind,
     StepState,
     are_concurrent,
+    decide_recovery,
     follows,
     is_followed,
     step_digest,
 )
-from actorjobs._model.run import new_id
+from actorjobs._model.lifecycle import REOPENABLE
+from actorjobs._model.run import RunState, new_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
-from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.workflows.batches import detach_batches
+from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
 from actorjobs._store.workflows.streams import copy_stream
+from actorjobs._store.workflows.successors import find_current_holder
 from actorjobs._store.workflows.waits import unregister
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, RunStateConflict
 
 _ID_TIMESTAMP_LENGTH = 18
+_RENEWED = ".renewed"
+"""The suffix of the `deduplication_key` of a run that starts over after a compensation."""
+_IS_COMPENSATION = steps.c.role.in_(sorted(role.value for role in COMPENSATION_ROLES))
 _UNSUCCESSFUL = (StepState.FAILED.value, StepState.CANCELED.value)
 _REOPENED = {"state": StepState.PENDING.value, "failures": 0, "error": None, "started_at": None}
 """The changes that give a step all of its tries again. It keeps its checkpoint.
@@ -45,6 +57,7 @@ class _Position(NamedTuple):
     state: str
     seq: int
     branch: str
+    role: str | None
 
 
 class _Plan(NamedTuple):
@@ -52,6 +65,86 @@ class _Plan(NamedTuple):
 
     removed: Sequence[_Position]
     reopened: Collection[str]
+
+
+def load_recovery(
+    context: StoreContext, connection: Connection, run_id: str, *, retried: Collection[str] = ()
+) -> Recovery:
+    """Return the ways in which a run may be recovered, if the `retried` runs are retried too."""
+    columns = steps.c["name", "kind", "state", "role", "other_run"]
+    query = select(*columns).where(steps.c.run_id == run_id, steps.c.role.is_not(None)).order_by(steps.c.seq)
+    entries = [Entry(**sanitize_row(steps, row)[0]) for row in connection.execute(query).mappings()]
+    awaited = (entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run)
+    holders = filter(None, (find_current_holder(context, connection, other_id) for other_id in awaited))
+    failed = (run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried)
+    return decide_recovery(
+        entries, next(failed, None), min(_find_compensated_children(connection, run_id), default=None)
+    )
+
+
+def _find_compensated_children(connection: Connection, run_id: str) -> set[str]:
+    is_child = runs.c.parent == run_id, runs.c.idempotency_key.startswith(GENERATED_KEY)
+    query = select(runs.c.id).join(steps, steps.c.run_id == runs.c.id).where(*is_child, _IS_COMPENSATION)
+    return set(connection.execute(query).scalars())
+
+
+def check_retries(
+    context: StoreContext, connection: Connection, run_ids: Sequence[str], from_step: str | None = None
+) -> dict[str, RunStateConflict]:
+    """Return an error by run ID for each locked run whose journal forbids a retry."""
+    errors: dict[str, RunStateConflict] = {}
+    retried = set(run_ids)
+    for run_id in sorted(find_journaled(connection, run_ids), reverse=True):  # Children come before their parents.
+        recovery = load_recovery(context, connection, run_id, retried=retried)
+        if not recovery.allows_retry(from_step):
+            retried.discard(run_id)
+            start = "" if from_step is None else f" from step {from_step!r}"
+            errors[run_id] = RunStateConflict(f"Run {run_id} cannot be retried{start}. {recovery.advice}")
+    return errors
+
+
+class ReplayRefused(RunStateConflict):
+    """The journal of a run forbids a replay. Unlike a lost race, a bulk replay reports it."""
+
+
+def plan_replay(context: StoreContext, connection: Connection, run_id: str, from_step: str | None = None) -> str | None:
+    """Return the `deduplication_key` for a run's successor, or `None` to keep the usual key.
+
+    The latest of the run's earlier successors decides, because it has used the same keys.
+
+    Raises:
+        ReplayRefused: The successor would ignore a compensation.
+    """
+    holder = find_current_holder(context, connection, run_id, same_payload=True, lock=True)
+    if holder is None:
+        return None
+    last_id = holder["id"]
+    recovery = load_recovery(context, connection, last_id) if find_journaled(connection, [last_id]) else Recovery()
+    if not recovery.can_replay:
+        raise ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
+    query = select(runs.c.id, runs.c.deduplication_key).where(among(runs.c.id, [run_id, last_id]))
+    keys: dict[str, str] = {row.id: row.deduplication_key or "" for row in connection.execute(query)}
+    key = f"{last_id}{_RENEWED}" if recovery.starts_over else keys[last_id]
+    if not key.endswith(_RENEWED):
+        return None
+    if from_step is not None and key != keys[run_id]:
+        names = connection.execute(select(steps.c.name).where(steps.c.run_id == run_id)).all()
+        if len(_plan(connection, run_id, from_step).removed) < len(names):
+            raise ReplayRefused(
+                f"Run {run_id} cannot be replayed from step {from_step!r}, because a compensation may have undone "
+                "the earlier steps. Replay it from the beginning."
+            )
+    return key
+
+
+def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
+    """Restore the cancellation of retried runs that were dead-lettered on their way to it."""
+    failed = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and row["cancel_requested_at"]}
+    is_waiting = steps.c.state == StepState.PENDING.value
+    query = select(steps.c.run_id).where(among(steps.c.run_id, failed), is_waiting | _IS_COMPENSATION).distinct()
+    for run_id in connection.execute(query).scalars().all() if failed else ():
+        requested_at = failed[run_id]["cancel_requested_at"]
+        connection.execute(update(runs).where(runs.c.id == run_id).values(cancel_requested_at=requested_at))
 
 
 def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
@@ -82,12 +175,19 @@ def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
 
     # Once a branch has compensated for a cancellation, its siblings must stay canceled too.
     compensated = {entry.branch for entry in kept if entry.state == StepState.CANCELED and is_handled(entry)}
-    reopened: set[str] = set()
-    for entry in kept:
+    is_compensating = any(entry.role in COMPENSATION_ROLES for entry in journal)
+
+    def is_repeated(entry: _Position) -> bool:
+        if entry.role in (Role.RAISED, Role.STALLED) and entry.state != StepState.PENDING:
+            return True
         if entry.state not in _UNSUCCESSFUL or is_handled(entry):
-            continue
-        if entry.state == StepState.CANCELED and any(are_concurrent(entry.branch, other) for other in compensated):
-            continue
+            return False
+        if is_compensating:  # The failures that led to the compensation must lead there again.
+            return entry.role in COMPENSATION_ROLES
+        return entry.state == StepState.FAILED or not any(are_concurrent(entry.branch, other) for other in compensated)
+
+    reopened: set[str] = set()
+    for entry in filter(is_repeated, kept):
         if entry.kind == StepKind.WAIT:  # It gets a new timeout.
             removed.append(entry)
         else:
@@ -96,8 +196,9 @@ def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
 
 
 def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
-    """Reopen the failed and canceled entries that nothing has followed."""
-    query = select(steps.c.run_id).where(among(steps.c.run_id, run_ids), steps.c.state.in_(_UNSUCCESSFUL)).distinct()
+    """Reopen the entries whose failures, cancellations, or timeouts ended these runs."""
+    is_setback = steps.c.state.in_(_UNSUCCESSFUL) | steps.c.role.is_not(None)
+    query = select(steps.c.run_id).where(among(steps.c.run_id, run_ids), is_setback).distinct()
     for run_id in connection.execute(query).scalars().all():
         rewind(connection, run_id, None)
 
@@ -112,11 +213,19 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[st
         InvalidOption: The run has no entry named `from_step`.
     """
     plan = _plan(connection, run_id, from_step)
+    repeated = [entry.name for entry in plan.removed if entry.state == StepState.DONE]
+    if start := next(
+        (entry for entry in plan.removed if entry.name == from_step and entry.role in COMPENSATION_ROLES), None
+    ):
+        # Deleting the entry would also delete the record that the run is compensating.
+        plan = _Plan([entry for entry in plan.removed if entry is not start], {*plan.reopened, start.name})
     is_entry = steps.c.run_id == run_id, steps.c.name == bindparam("of_entry")
     if plan.reopened:
         due_at = case((steps.c.kind == StepKind.SLEEP.value, steps.c.due_at), else_=steps.c.at)
         reopen = update(steps).where(*is_entry).values({**_REOPENED, "due_at": due_at})
         connection.execute(reopen, _parameters(plan.reopened))
+    if repeated:
+        _release_keys(connection, run_id, repeated)
     if not plan.removed:
         return set()
     connection.execute(delete(steps).where(*is_entry), _parameters([entry.name for entry in plan.removed]))
@@ -127,7 +236,6 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[st
             messages.c.recipient_id == run_id, messages.c.received_by == bindparam("of_entry")
         )
         connection.execute(received.values(state=PENDING, received_by=None), _parameters(wait_names))
-    _release_keys(connection, run_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
     return {entry.name for entry in plan.removed}
 
 
@@ -146,6 +254,11 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> 
 
     children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
     released = [{"of_run": child_id} for child_id, key in children if is_released(key)]
+    if compensated := _find_compensated_children(connection, run_id) & {child["of_run"] for child in released}:
+        raise RunStateConflict(
+            f"Run {run_id} cannot dispatch run {min(compensated)} again with the same keys, because that run has "
+            "compensated. Replay that run, and then retry this one."
+        )
     if released:
         connection.execute(update(runs).where(runs.c.id == bindparam("of_run")).values(idempotency_key=None), released)
     of_run = batches.c.namespace == run.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
@@ -200,7 +313,13 @@ def _reopened(row: dict[str, Any]) -> dict[str, Any]:
     return {**_REOPENED, "due_at": row["due_at" if row["kind"] == StepKind.SLEEP else "at"]}
 
 
-def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
-    """Shorten the sleeps and step backoffs of these runs to end no later than `due`."""
-    is_timer = steps.c.state == StepState.PENDING.value, steps.c.kind != StepKind.WAIT.value, steps.c.due_at > due
-    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *is_timer).values(due_at=due))
+def end_timers(connection: Connection, run_ids: Sequence[str], due: datetime, *, wake: bool) -> None:
+    """Shorten the step backoffs of these runs to end no later than `due`.
+
+    With `wake`, shorten their sleeps instead if no step is waiting for another try.
+    """
+    is_timer = among(steps.c.run_id, run_ids), steps.c.state == StepState.PENDING.value, steps.c.due_at.is_not(None)
+    of_kind = steps.c.kind.in_([kind.value for kind in STEP_KINDS])
+    if wake and connection.execute(select(steps.c.name).where(*is_timer, of_kind).limit(1)).first() is None:
+        of_kind = steps.c.kind.in_([StepKind.SLEEP.value])
+    connection.execute(update(steps).where(*is_timer, of_kind, steps.c.due_at > due).values(due_at=due))

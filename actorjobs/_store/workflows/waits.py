@@ -11,9 +11,9 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, bindparam, delete, select, update
+from sqlalchemy import Connection, bindparam, delete, func, select, update
 
-from actorjobs._codec.encryption import check_decrypted
+from actorjobs._codec.encryption import ENCRYPTED, check_decrypted, is_encrypted
 from actorjobs._jobs.partitions import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait
@@ -142,8 +142,23 @@ class WaitGroup:
             run = self._awaited.get(run_id, {"id": run_id, "state": "deleted", "reason": None, "finished_at": None})
             if run["state"] in TERMINAL or run["state"] == "deleted":
                 at = run["finished_at"] or wait.entry.due_at or self._context.now(self._connection)
-                arrivals.append(_Arrival(at, run["id"], _with_outcome(wait.entry._replace(source=run_id), run)))
+                entry = _with_outcome(wait.entry._replace(source=run_id), run, self._describe_cause(run))
+                arrivals.append(_Arrival(at, run["id"], entry))
         return arrivals
+
+    def _describe_cause(self, run: Row) -> str | None:
+        """Return the last error of a dead letter, or else the reason for the run's state."""
+        reason: str | None = run["reason"]
+        if run["state"] != RunState.DEAD_LETTERED:
+            return reason
+        loaded = self._context.fetch_runs(self._connection, select(runs).where(runs.c.id == run["id"]))
+        errors = loaded[0].errors if loaded else ()
+        if not errors:
+            return reason
+        prefix = select(func.substr(runs.c.payload, 1, len(ENCRYPTED))).where(runs.c.id == run["id"])
+        if is_encrypted(self._connection.scalar(prefix)):  # The waiting run may store the text in the clear.
+            return errors[-1].name
+        return f"{errors[-1].name}: {errors[-1].message}"
 
     def _register(self, fence: Fence, entry: Entry, source: str, awaited_id: str | None, state: str) -> None:
         row = {"run_id": fence.run_id, "name": entry.name, "source": source, "awaited_id": awaited_id, "state": state}
@@ -181,10 +196,10 @@ def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None
         connection.execute(_UNREGISTER, [{"of_run": run_id, "of_wait": name} for run_id, name in names])
 
 
-def _with_outcome(entry: Entry, run: Row) -> Entry:
+def _with_outcome(entry: Entry, run: Row, cause: str | None) -> Entry:
     entry = entry._replace(other_run=run["id"] if is_run_id(run["id"]) else NIL_ID)
     if run["state"] != RunState.SUCCEEDED:
-        message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {run['reason']}" if run["reason"] else ".")
+        message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {cause}" if cause else ".")
         error = {"name": "RunFailed", "message": message}
     elif run["reason"] == RESULT_REJECTED:
         message = f"Run {run['id']} succeeded, but its result could not be stored. See its error."

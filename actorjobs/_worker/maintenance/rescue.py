@@ -12,10 +12,11 @@ from functools import partial
 from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.services import Services
+from actorjobs._jobs.durable.values import encode_failure
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lease import LeaseTiming
 from actorjobs._model.lifecycle import AttemptResult, decide
-from actorjobs._model.poison import is_charged, is_reset_by_progress
+from actorjobs._model.poison import POISON_THRESHOLD, is_charged, is_reset_by_progress
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
@@ -23,7 +24,7 @@ from actorjobs._store.sql.database import RowLocked
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease
-from actorjobs.errors import StoreUnavailable, ValueRejected
+from actorjobs.errors import ProcessDied, StoreUnavailable, ValueRejected
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
 
 RESCUE_LIMIT = 500
@@ -86,6 +87,7 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
             for claim in lost
         ]
         settlements = rescue_settlements(lost, await services.store.workers.list(with_metadata=False))
+        settlements = [await _blame_step(services.store, settlement) for settlement in settlements]
     else:
         settlements = [lost_settlement(claim, counts=False) for claim in lost]
     spans = await _start_spans(services, lost) if services.tracer.is_on else {}
@@ -100,6 +102,22 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
         if state is not None and spans:
             spans[settlement.claim.run_id].end(settlement)
     return not all(isinstance(state, RowLocked) for state in states)
+
+
+async def _blame_step(store: Store, settlement: Settlement) -> Settlement:
+    """Fail the running step of a poison run instead of the run, so that it can compensate.
+
+    The run keeps its count of losses, so one more loss dead-letters it.
+    """
+    claim = settlement.claim
+    if settlement.decision.state is not RunState.DEAD_LETTERED or claim.lost_attempts >= POISON_THRESHOLD:
+        return settlement
+    message = f"The step is poison. Its run has lost {POISON_THRESHOLD} workers in a row."
+    error = encode_failure(ErrorInfo(name=ProcessDied.__name__, message=message), ProcessDied, is_exhausted=True)
+    if not await store.journal.fail_running_steps(claim.fence, error):
+        return settlement
+    rescued = lost_settlement(claim, counts=False).decision
+    return replace(settlement, decision=replace(rescued, lost_attempts=POISON_THRESHOLD))
 
 
 async def _start_spans(services: Services, lost: Sequence[Claim]) -> dict[str, AttemptSpan]:

@@ -17,6 +17,7 @@ from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
+from actorjobs._model.journal import Recovery
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
 from actorjobs._store.records import RunCounts, RunPage
@@ -229,6 +230,8 @@ async def show_run(ctx: RequestContext) -> Response:
     )
     # The secrets of earlier generations are gone, so their values cannot be redacted.
     stream = await get_store(ctx.runtime).streams.entries(run.id, current=True) if can_read else []
+    recovery = await get_store(ctx.runtime).journal.recovery(run.id) if steps else Recovery()
+    is_possible = {"retry": recovery.can_retry, "replay": recovery.can_replay}
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
         "run.html",
@@ -254,7 +257,7 @@ async def show_run(ctx: RequestContext) -> Response:
         run_time=run_time,
         contents={name: value for name in JSON_FIELDS if (value := getattr(redacted, name)) not in (None, {})},
         is_registered=get_definitions(ctx.runtime).get(run.job) is not None,
-        actions=await _list_actions(ctx, run),
+        actions=[action for action in await _list_actions(ctx, run) if is_possible.get(action, True)],
         can_reveal=can_read and "secrets" in ctx.user.permissions and _get_contents(redacted) != _get_contents(run),
     )
 

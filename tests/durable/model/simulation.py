@@ -420,6 +420,19 @@ class _Attempt:
         self._is_fenced |= not is_saved
         return is_saved
 
+    async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
+        simulation = self.simulation
+        await simulation.point()
+        is_saved = simulation.owner is self
+        if is_saved:
+            simulation.entries |= {name: simulation.entries[name]._replace(role=role) for name, role in roles.items()}
+        await simulation.point()
+        self._is_fenced |= not is_saved
+        return is_saved
+
+    async def expect_crash(self, crash: Expiry) -> bool:
+        raise AssertionError("Programs do not run in a child process.")
+
     async def wait(self, wait: model.Wait) -> WaitResult | None:
         simulation = self.simulation
         await simulation.point()

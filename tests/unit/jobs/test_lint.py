@@ -15,7 +15,7 @@ from textwrap import dedent, indent
 import pytest
 
 import actorjobs as aj
-from actorjobs._jobs.durable.lint import Violation, lint
+from actorjobs._jobs.durable.analysis.lint import Violation, lint
 from actorjobs._runtime.runtime import get_definitions
 
 HEADER = """\

@@ -52,6 +52,7 @@ def _define_columns(dialect: sa.Dialect) -> list[tuple[str, sa.Column[Any]]]:
         ("actorjobs_dependencies", sa.Column("source_version", sa.Integer)),
         ("actorjobs_jobs", sa.Column("original_name", _string(dialect, 128))),
         ("actorjobs_jobs", sa.Column("history", text)),
+        ("actorjobs_steps", sa.Column("role", _string(dialect, 16))),
     ]
 
 

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from actorjobs._codec import TypeCodec, encode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.durable.source import Source, read_handler, walk_body
+from actorjobs._jobs.durable.analysis.source import Source, read_handler, walk_body
 from actorjobs._jobs.durable.values import return_codec, type_codec
 from actorjobs._model.journal import StepKind, StepRecord, StepState
 from actorjobs.errors import ResultInvalid

@@ -18,7 +18,7 @@ import anyio
 
 from actorjobs._jobs.context import DURABLE_METHODS
 from actorjobs._jobs.definition import Definition, FunctionDefinition
-from actorjobs._jobs.durable.source import FunctionNode, Source, bound_names, read_handler, walk_body
+from actorjobs._jobs.durable.analysis.source import FunctionNode, Source, bound_names, read_handler, walk_body
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid, RunCanceled, RunFailed, StepFailed
 

@@ -1,0 +1,1 @@
+"""Static analysis of durable handlers, for `actorjobs check`."""

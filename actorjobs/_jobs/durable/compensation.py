@@ -1,0 +1,143 @@
+"""Decide the roles of journal entries, from the errors that the handler handles and raises.
+
+A step that starts while an error is being handled is recorded as compensating. It turns
+out to be a fallback if the handler continues, and a compensation if the error ends the
+handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import cast
+
+from actorjobs._jobs.durable.branches import Branch
+from actorjobs._jobs.durable.position import UnreachedEntries
+from actorjobs._model.journal import COMPENSATION_ROLES, STEP_KINDS, Entry, Role, StepState
+from actorjobs.errors import Cancel, Fail, NotDurable
+
+_BUGS = (AttributeError, LookupError, NameError, TypeError)
+"""The errors that interrupt an `except` block, as opposed to concluding it."""
+
+
+class Compensation:
+    """The errors of one call of the handler, and the steps that responded to them."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self.unreached = UnreachedEntries(entry for entry in entries if entry.role in COMPENSATION_ROLES)
+        """The recorded compensating steps that the handler has yet to reach."""
+        self.fallbacks: list[str] = []
+        """The steps after which the handler has continued, until their roles are cleared."""
+        self.refusal: NotDurable | None = None
+        """The error for a handler that has tried to continue past its compensation."""
+        self._recorded = set(self.unreached.entries)
+        self._causes: dict[str, BaseException] = {}
+        """The error that each step responded to."""
+        self._responses: set[str] = set()
+        """The names of all operations that responded to an error, including waits."""
+        self._failures: dict[str, BaseException] = {}
+        """The error that each failed or canceled entry raised."""
+        self._siblings: dict[int, list[BaseException]] = {}
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the handler has reached any of its recorded compensating steps."""
+        return len(self.unreached.entries) < len(self._recorded)
+
+    def carry_on(self, branch: Branch) -> None:
+        """Handle an operation outside any `except` block."""
+        self.fallbacks += branch.responses
+        branch.responses.clear()
+        branch.setbacks.clear()
+
+    def reach(self, name: str, kind: str, branch: Branch) -> None:
+        """Handle the handler's arrival at an operation, whether or not it is recorded."""
+        was_compensating = self.unreached.discard(name)
+        if branch.handled_error is not None:
+            self._responses.add(name)
+            if kind in STEP_KINDS:
+                self._causes[name] = branch.handled_error
+                branch.responses.add(name)
+                branch.setbacks.clear()
+        elif was_compensating:  # It is in a `finally` block, and the error is gone.
+            self.fallbacks.append(name)
+
+    def record_failure(self, name: str, error: BaseException, branch: Branch) -> BaseException:
+        """Remember the error that an entry is about to raise, and return it."""
+        self._failures[name] = error
+        branch.setbacks.add(name)
+        return error
+
+    def join(self, errors: list[BaseException]) -> None:
+        """Treat the errors of all branches as raised along with the first."""
+        self._siblings.setdefault(id(errors[0]), []).extend(errors)
+
+    def refuse(self, action: str) -> NotDurable:
+        """Return the error for an action that would ignore the recorded compensation."""
+        self.refusal = self.refusal or NotDurable(
+            f"The handler tried to {action}, but the run has already compensated in step {min(self._recorded)!r} for "
+            "an error that no longer occurs. It cannot continue, because its earlier steps may have been undone. "
+            "Use `actorjobs runs explain` to see how to start over."
+        )
+        return self.refusal
+
+    def conclude(
+        self, entries: Mapping[str, Entry], root: Branch, error: BaseException | None, *, overdue: bool
+    ) -> dict[str, Role]:
+        """Return the roles of the entries, once the handler has returned or raised `error`."""
+        escaped = self.trace(error)
+        causes = {id(cause): cause for cause in self._causes.values()}
+        fatal = {key for key, cause in causes.items() if not escaped.isdisjoint(self.trace(cause))}
+        steps = {name for name, cause in self._causes.items() if id(cause) in fatal and name in entries}
+        raised = {name for name, failure in self._failures.items() if id(failure) in escaped}
+        if error is None and (self.unreached.entries or self.refusal):
+            self.refuse("return")
+        if steps:
+            is_cut_short = isinstance(error, _BUGS) and error.__cause__ is None and id(error) not in causes
+            return self._conclude_compensation(entries, steps, raised, cut_short=is_cut_short, overdue=overdue)
+        if self.unreached.entries or self.refusal:
+            return self._conclude_unreached(entries, raised)
+        is_deliberate = error is None or isinstance(error, Fail | Cancel)
+        unclear = (raised - root.setbacks) | (root.responses if is_deliberate and not raised else set())
+        repeated = set[str]() if error is None else (raised & root.setbacks if raised else root.setbacks)
+        return dict.fromkeys(unclear, Role.UNCLEAR) | dict.fromkeys(repeated, Role.RAISED)
+
+    def _conclude_compensation(
+        self, entries: Mapping[str, Entry], steps: set[str], raised: set[str], *, cut_short: bool, overdue: bool
+    ) -> dict[str, Role]:
+        failed = raised & self._responses
+        answered = {id(self._causes[name]) for name in steps}
+        stalled = {name for name in failed if id(self._failures[name]) not in answered}
+        if overdue and any(entries[name].state == StepState.CANCELED for name in stalled):
+            return dict.fromkeys(steps, Role.ABANDONED)  # The deadline would cancel every retry.
+        if stalled or cut_short:
+            role = Role.COMPENSATING
+        elif failed & steps or any(entry.state == StepState.PENDING for entry in self.unreached.entries.values()):
+            # A failed refund that led to an alert looks like a failed fallback that led to a refund.
+            role = Role.ABANDONED
+        else:
+            role = Role.COMPENSATED
+        roles = dict.fromkeys([*steps, *self.unreached.entries], role)
+        return roles | {name: Role.STALLED if name in steps else Role.RAISED for name in stalled}
+
+    def _conclude_unreached(self, entries: Mapping[str, Entry], raised: set[str]) -> dict[str, Role]:
+        """Return the roles if the handler has ended without returning to its compensation."""
+        recorded = [entries[name] for name in self._recorded]
+        if all(entry.role == Role.COMPENSATED for entry in recorded):
+            return dict.fromkeys(self._recorded, Role.COMPENSATED)
+        started = min(entry.seq for entry in recorded)
+        if self.refusal or any(entries[name].seq < started for name in raised):
+            return dict.fromkeys(self._recorded, Role.ABANDONED)
+        return dict.fromkeys(self._recorded, Role.COMPENSATING) | dict.fromkeys(raised, Role.RAISED)
+
+    def trace(self, error: BaseException | None) -> set[int]:
+        """Return the IDs of an error and of all errors that led to it."""
+        seen: set[int] = set()
+        queue = [error]
+        while queue:
+            error = queue.pop()
+            if error is not None and id(error) not in seen:
+                seen.add(id(error))
+                queue += (error.__cause__, error.__context__, *self._siblings.get(id(error), ()))
+                if isinstance(error, BaseExceptionGroup):
+                    queue += cast("BaseExceptionGroup[BaseException]", error).exceptions
+        return seen

@@ -1,0 +1,179 @@
+"""Find the position that a run had reached, after a release has changed its handler.
+
+A run that is canceled or compensating must return to its position and go no further. If
+the handler starts an operation while recorded entries are still unreached, a release has
+either added that operation or removed those entries. The journal cannot show which, so
+the rest of the call becomes a *dry run*, in which no operation starts. The handler is
+then called again.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, NoReturn
+
+from actorjobs._jobs.durable.branches import Branch
+from actorjobs._model.journal import Entry, StepKind, StepState, iter_forks
+
+MAX_SKIPPED = 1000
+"""The number of consecutive unrecorded operations that ends a dry run, which may be in a loop."""
+
+
+class Course(Enum):
+    """The treatment of an operation that has no outcome yet.
+
+    Attributes:
+        RUN: It runs, or receives the run's cancellation.
+        PASS: It precedes the run's position, so it neither is canceled nor delays the run.
+        SKIP: It does not start, and returns a placeholder.
+    """
+
+    RUN = auto()
+    PASS = auto()
+    SKIP = auto()
+
+
+class _DryRunEnded(BaseException):
+    """The exception that unwinds the handler at the end of a dry run."""
+
+
+@dataclass(slots=True)
+class _DryRun:
+    operation: str
+    """The name of the operation that started the dry run."""
+    is_likely_ahead: bool
+    """The answer to use if the dry run is inconclusive."""
+    is_complete: bool = True
+    """Whether the handler ran to its end, so that any unreached entry was removed."""
+
+
+class UnreachedEntries:
+    """A set of entries, indexed by branch because a run can have thousands of branches."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self.entries = {entry.name: entry for entry in entries}
+        self._index: defaultdict[str, dict[str, set[str]]] | None = None
+
+    def discard(self, name: str) -> bool:
+        """Remove an entry, and return whether it was present."""
+        entry = self.entries.pop(name, None)
+        if entry is not None and self._index is not None:
+            for parent, fork in iter_forks(entry.branch):
+                self._index[parent][fork].discard(name)
+        return entry is not None
+
+    def in_sequence_with(self, branch: Branch) -> list[Entry]:
+        """Return the entries that are not concurrent with a branch."""
+        if not self.entries:
+            return []
+        if self._index is None:
+            self._index = defaultdict(dict)
+            for entry in self.entries.values():
+                for parent, fork in iter_forks(entry.branch):
+                    self._index[parent].setdefault(fork, set()).add(entry.name)
+        return [
+            self.entries[name]
+            for parent, own_fork in iter_forks(branch.path)
+            for fork, names in self._index[parent].items()
+            if not fork or (fork != own_fork and branch.has_stable_path)
+            for name in names
+        ]
+
+
+class Position:
+    """The recorded entries that the handler has yet to reach, and the operations before them."""
+
+    def __init__(self, on_dry_run: Callable[[], None]) -> None:
+        self._on_dry_run = on_dry_run
+        self._unreached = UnreachedEntries()
+        self._removed: set[str] = set()
+        self._is_ahead: dict[str, bool] = {}
+        self._dry_run: _DryRun | None = None
+
+    @property
+    def is_dry_run(self) -> bool:
+        return self._dry_run is not None
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the handler has yet to reach an entry that is not known to be removed."""
+        return bool(self._unreached.entries)
+
+    def reset(self, entries: Iterable[Entry]) -> None:
+        """Prepare for a call of the handler."""
+        self._dry_run = None
+        self._unreached = UnreachedEntries(entry for entry in entries if entry.name not in self._removed)
+
+    def reach(self, entry: Entry, branch: Branch) -> None:
+        """Handle the handler's arrival at a recorded entry."""
+        if entry.state != StepState.PENDING and not self._is_ahead.get(entry.name):
+            branch.last_seq = entry.seq
+        is_evidence = self._unreached.discard(entry.name) and branch.handled_error is None
+        if is_evidence and self._dry_run is not None:
+            ancestor: Branch | None = branch
+            while ancestor is not None:
+                self._is_ahead |= dict.fromkeys(ancestor.skipped, True)
+                ancestor.skipped.clear()
+                ancestor = ancestor.parent
+
+    def locate(self, name: str, kind: str, branch: Branch, pending: Entry | None, *, compensating: bool) -> Course:
+        """Return the course of an operation in a run that is canceled or compensating."""
+        if self._dry_run is None and name in self._is_ahead:
+            return Course.PASS if self._is_ahead[name] else Course.RUN
+        unreached = self._unreached.in_sequence_with(branch)
+        if not compensating:
+            unreached = [entry for entry in unreached if _may_follow(entry, branch, pending)]
+        if self._dry_run is None:
+            if not unreached:
+                return Course.RUN
+            needs_done = compensating or kind == StepKind.WAIT
+            self._dry_run = _DryRun(name, _is_likely_ahead(unreached, branch, needs_done=needs_done))
+            self._on_dry_run()
+        if not self._dry_run.is_complete or (self._dry_run.operation in self._is_ahead and (pending or not unreached)):
+            self.stop_dry_run()
+        if len(branch.skipped) >= MAX_SKIPPED:
+            raise _DryRunEnded
+        branch.skipped.append(name)
+        return Course.SKIP
+
+    def stop_dry_run(self, *, complete: bool = False) -> None:
+        """Unwind the handler if this is a dry run. `complete` means that it is about to end."""
+        if self._dry_run is not None:
+            self._dry_run.is_complete &= complete
+            raise _DryRunEnded
+
+    def finish_dry_run(self, error: BaseException | None) -> None:
+        """Draw the conclusions from a dry run, given the error that the handler raised."""
+        dry_run = self._dry_run
+        assert dry_run is not None
+        # Native code and validators reject a placeholder without calling any of its methods.
+        is_conclusive = dry_run.is_complete and not isinstance(error, TypeError | ValueError)
+        if is_conclusive:
+            self._removed.update(self._unreached.entries)
+        self._is_ahead.setdefault(dry_run.operation, dry_run.is_likely_ahead and not is_conclusive)
+
+
+def _may_follow(entry: Entry, branch: Branch, pending: Entry | None) -> bool:
+    """Return `False` for a completed entry that the handler has evidently moved past."""
+    is_next = entry.seq > branch.last_seq and (pending is None or entry.seq < pending.seq)
+    return is_next or entry.state != StepState.DONE
+
+
+def _is_likely_ahead(unreached: Sequence[Entry], branch: Branch, *, needs_done: bool) -> bool:
+    """Guess from the journal alone. An unfinished entry may be this operation, renamed."""
+    return any(entry.seq > branch.last_seq and (entry.state == StepState.DONE or not needs_done) for entry in unreached)
+
+
+class Placeholder:
+    """The result of a skipped operation. It can be passed on, but using it calls `on_use`."""
+
+    def __init__(self, on_use: Callable[[], NoReturn]) -> None:
+        self._on_use = on_use
+
+    def _use(self, *_arguments: object) -> Any:
+        self._on_use()
+
+    __getattr__ = __getitem__ = __iter__ = __len__ = __bool__ = __eq__ = __hash__ = __str__ = __format__ = _use
