@@ -51,8 +51,8 @@ class BulkResult:
     Attributes:
         matched: The number of runs that matched the filter, up to `limit`.
         done: The number of runs that were changed. Always 0 in a dry run.
-        skipped: The number of runs that needed no change, changed concurrently, or were
-            denied by the policy.
+        skipped: The number of runs that needed no change, changed concurrently, were
+            denied by the policy, or were not deleted because another run needs them.
         failed: The first 100 failures, as `(run ID, error message)` pairs.
     """
 
@@ -95,6 +95,8 @@ class Plan:
     on_progress: OnProgress | None = None
     apply_in_order: BulkAction | None = None
     """The action for runs with an `Ordered` key, which then go first, sorted by position."""
+    revisits_skipped: bool = False
+    """Whether to try skipped runs again at the end, because a later group may free them."""
 
 
 def build_plan(
@@ -161,6 +163,7 @@ class _Tally:
     done: int = 0
     skipped: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
+    to_revisit: list[str] = field(default_factory=list[str])
 
     def count(self, run: Run, result: ItemResult) -> None:
         if isinstance(result, Exception):
@@ -251,14 +254,11 @@ class Bulk:
             if plan.on_progress is not None:
                 plan.on_progress(tally.matched, max(total, tally.matched))
 
-        omit_large = not self._guard.is_enabled  # Only a policy reads the contents.
         ordered = await self._list_ordered(plan)
         size = _group_size(plan, 0)
         for start in range(0, len(ordered), size):
             group_started = self._clock.monotonic()
-            found = await self._store.runs.get_each(ordered[start : start + size], omit_large=omit_large)
-            group = [run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())]
-            await process(group, plan.apply_in_order or apply)
+            await process(await self._fetch(plan, ordered[start : start + size]), plan.apply_in_order or apply)
             if start + size < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
         processed = set(ordered)
@@ -270,14 +270,36 @@ class Bulk:
                 limit=_group_size(plan, tally.matched),
                 cursor=cursor,
                 oldest_first=True,
-                omit_large=omit_large,
+                omit_large=not self._guard.is_enabled,  # Only a policy reads the contents.
             )
             await process([run for run in page if run.id <= last_id and run.id not in processed], apply)
             cursor = page.cursor
             if cursor is None or cursor > last_id or tally.matched == plan.limit:
                 break
             await self._throttle(plan, tally.matched, started, group_started)
+        await self._revisit(action, plan, apply, tally)
         return tally.result()
+
+    async def _revisit(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> None:
+        """Process the skipped runs again until a round changes nothing."""
+        size = _group_size(plan, 0)
+        done = 0
+        while tally.done > done:
+            done = tally.done
+            run_ids = tally.to_revisit
+            tally.to_revisit = []
+            started = self._clock.monotonic()
+            for start in range(0, len(run_ids), size):
+                group_started = self._clock.monotonic()
+                group = await self._fetch(plan, run_ids[start : start + size])
+                tally.skipped -= len(group)
+                await self._process_group(action, plan, apply, group, tally)
+                await self._throttle(plan, tally.done - done, started, group_started)
+
+    async def _fetch(self, plan: Plan, run_ids: Sequence[str]) -> Sequence[Run]:
+        """Fetch the runs that are still in one of the plan's states."""
+        found = await self._store.runs.get_each(run_ids, omit_large=not self._guard.is_enabled)
+        return [run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())]
 
     async def _list_ordered(self, plan: Plan) -> Sequence[str]:
         """List the runs for `apply_in_order`. IDs do not give the order of replays or delayed runs."""
@@ -296,6 +318,8 @@ class Bulk:
         if allowed and not plan.dry_run:
             for run, result in zip(allowed, await apply(allowed), strict=True):
                 tally.count(run, result)
+                if result is False and plan.revisits_skipped:
+                    tally.to_revisit.append(run.id)
 
     async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:

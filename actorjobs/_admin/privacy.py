@@ -275,7 +275,7 @@ class Privacy:
     async def _delete(self, runs: Sequence[Run]) -> Sequence[str]:
         """Delete the runs, cancel any that are running, and return the canceled IDs."""
         ids = [run.id for run in runs]
-        deleted = dict(zip(ids, await self._store.runs.delete_many(ids, fail_batches=False), strict=True))
+        deleted = dict(zip(ids, await self._store.runs.delete_many(ids, erase=True), strict=True))
         for run in runs:
             if deleted[run.id]:
                 self._events.run_changed("deleted", run)

@@ -991,7 +991,8 @@ class Runs:
 
         Raises:
             RunNotFound: The run does not exist.
-            RunStateConflict: The run is running. Cancel it first.
+            RunStateConflict: The run is running, another run may still read its outcome,
+                or its replay needs its idempotency key.
             PolicyDenied: The policy denies the `delete` action.
         """
         run = await self._store.runs.get(run_id)
@@ -1003,8 +1004,8 @@ class Runs:
     async def delete_many(self, filter: RunFilter | None = None, /, **options: Unpack[BulkOptions]) -> BulkResult:
         """Delete all matching runs, oldest first.
 
-        Unless `state` is given, this selects finished runs. Running runs cannot be
-        deleted.
+        Unless `state` is given, this selects finished runs. The runs that `delete` would
+        reject are skipped, unless the runs that need them are deleted too.
 
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
@@ -1031,7 +1032,7 @@ class Runs:
                     self._events.run_changed("deleted", run)
             return deleted
 
-        return await self._bulk.run("delete", plan, apply)
+        return await self._bulk.run("delete", replace(plan, revisits_skipped=True), apply)
 
     async def wait(self, run_id: str, timeout: float | None = None) -> Run:
         """Wait until a run has finished.

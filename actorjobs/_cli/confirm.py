@@ -108,5 +108,7 @@ def _print_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bo
         failed = result.matched - result.done - result.skipped if result.done or result.failed else 0
         total = plural(result.matched, "run")
         print_line(f"{action.capitalize()}: {result.done} of {total} done, {result.skipped} skipped, {failed} failed.")
+        if action == "delete" and result.skipped:
+            print_error("A run is skipped if it has started, or if another run still needs its outcome or its key.")
         for run_id, reason in result.failed:
             print_error(f"Run {run_id}: {reason}")

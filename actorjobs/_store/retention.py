@@ -38,7 +38,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.search.statistics import purge_statistics
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs._store.workflows.batches import purge_batches
-from actorjobs._store.workflows.graph import is_active_parent, is_awaited
+from actorjobs._store.workflows.graph import is_needed
 from actorjobs._store.workflows.inbox import purge_messages
 from actorjobs._store.workflows.uniqueness import reinstate_superseded
 from actorjobs.errors import StorePermissionDenied
@@ -177,9 +177,8 @@ class Retention(Repository):
 
         The runs are locked and returned in index order.
         """
-        # A run is kept while it has dependents, because they may still be blocked by
-        # other runs and need its result later. With NOT EXISTS, PostgreSQL would join
-        # the tables by their primary keys and read all runs.
+        # Only an operator may give up on a failed run that has dependents or holds a key.
+        # With NOT EXISTS, PostgreSQL would join the tables and read all runs.
         awaited = (
             select(dependencies.c.depends_on_id)
             .where(dependencies.c.depends_on_id == runs.c.id)
@@ -196,7 +195,7 @@ class Retention(Repository):
             ~is_holding(),
         )
         query = select(runs.c.id, runs.c.finished_at).where(*conditions, *in_range)
-        query = query.where(~is_active_parent(runs.c.parent, runs.c.inserted_at), ~is_awaited(runs.c.id))
+        query = query.where(~is_needed())
         query = query.order_by(runs.c.retention, runs.c.finished_at).with_for_update(skip_locked=True)
         return self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")
 

@@ -56,6 +56,7 @@ from actorjobs._store.sql.rows import (
 from actorjobs._store.versions.keys import is_repeated
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
+from actorjobs._store.workflows.graph import is_needed
 from actorjobs._store.workflows.rewind import check_retries, end_timers, keep_cancellations, reopen_journals, rewind
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
@@ -485,34 +486,48 @@ class RunStore(Repository):
         A corrupt run can be deleted while running, because its attempt may never end.
 
         Raises:
-            RunStateConflict: The run is running.
+            RunStateConflict: The run is running, or another run still needs it.
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
             raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
-        count_deleted(connection, reinstate_superseded(connection, [row]))
-        seal_abandoned_batches(self._context, connection, [run_id])
-        delete_runs(connection, [run_id])
+        if not self._delete(connection, [row]):
+            raise RunStateConflict(
+                f"Run {run_id} cannot be deleted, because its parent or a dependent run may still read its outcome, or "
+                "its replay needs its idempotency key. Delete that run first. To stop a waiting run, cancel it."
+            )
 
     @writes
-    def delete_many(
-        self, connection: Connection, run_ids: Sequence[str], *, fail_batches: bool = True
-    ) -> Sequence[bool]:
+    def delete_many(self, connection: Connection, run_ids: Sequence[str], *, erase: bool = False) -> Sequence[bool]:
         """Delete runs in one transaction.
 
-        Without `fail_batches`, a batch continues without its deleted waiting runs.
+        With `erase`, runs are deleted even if other runs need them, and a batch continues
+        without its deleted waiting runs.
 
         Returns:
-            Whether each run was deleted. Missing and running runs are skipped.
+            Whether each run was deleted. Missing, running and needed runs are skipped.
         """
-        deletable = {row["id"]: row for row in self._lock_rows(connection, run_ids) if _may_be_deleted(row)}
-        if deletable:
-            rows = reinstate_superseded(connection, list(deletable.values()))
-            counted = [row for row in rows if fail_batches or row["state"] == RunState.SUCCEEDED]
-            count_deleted(connection, counted)
-            seal_abandoned_batches(self._context, connection, sorted(deletable))
-            delete_runs(connection, sorted(deletable))
-        return [run_id in deletable for run_id in run_ids]
+        rows = list(filter(_may_be_deleted, self._lock_rows(connection, run_ids)))
+        deleted: set[str] = set()
+        # Deleting a run frees the runs that it needed.
+        while rows and (more := self._delete(connection, rows, erase=erase)):
+            deleted.update(more)
+            rows = [row for row in rows if row["id"] not in deleted]
+        return [run_id in deleted for run_id in run_ids]
+
+    def _delete(self, connection: Connection, rows: Sequence[Row], *, erase: bool = False) -> Sequence[str]:
+        """Delete the locked runs that no other run needs, and return their IDs."""
+        if not erase:
+            query = select(runs.c.id).where(among(runs.c.id, [row["id"] for row in rows]), is_needed())
+            needed = set(connection.scalars(query))
+            rows = [row for row in rows if row["id"] not in needed]
+        run_ids = [row["id"] for row in rows]
+        if run_ids:
+            rows = reinstate_superseded(connection, rows)
+            count_deleted(connection, [row for row in rows if not erase or row["state"] == RunState.SUCCEEDED])
+            seal_abandoned_batches(self._context, connection, run_ids)
+            delete_runs(connection, run_ids)
+        return run_ids
 
     async def list(
         self,

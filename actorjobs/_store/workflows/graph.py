@@ -91,6 +91,27 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
     return query.limit(1).scalar_subquery().is_not(None)
 
 
+def is_needed() -> ColumnElement[bool]:
+    """Build the SQL condition that another run still needs a run, which must not be deleted."""
+    # Scalar subqueries keep PostgreSQL from joining the tables, which would read all runs.
+    other = runs.alias("related_runs")
+
+    def exists(run_id: ColumnElement[str]) -> ColumnElement[bool]:
+        return select(other.c.id).where(other.c.id == run_id).scalar_subquery().is_not(None)
+
+    dependent = (
+        select(other.c.id)
+        .join(dependencies, dependencies.c.dependent_id == other.c.id)
+        .where(dependencies.c.depends_on_id == runs.c.id)
+    )
+    has_succeeded = runs.c.state == RunState.SUCCEEDED.value
+    is_input = has_succeeded & dependent.limit(1).scalar_subquery().is_not(None)
+    # A key stays with the original run, and reaches the last replay through all of the others.
+    carries_key = runs.c.idempotency_key.is_not(None) | exists(runs.c.replay_of)
+    leads_to_replay = ~has_succeeded & carries_key & exists(runs.c.replayed_as)
+    return or_(is_input, leads_to_replay, is_awaited(runs.c.id), is_active_parent(runs.c.parent, runs.c.inserted_at))
+
+
 def find_current_link(connection: Connection, run_id: str) -> str:
     """Return the ID of the first unsuccessful run in the chain that ends with this run.
 

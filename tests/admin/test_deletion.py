@@ -1,0 +1,90 @@
+"""Deletion and retention keep the runs that other runs still need."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._admin import bulk
+from actorjobs.testing.harness import JobHarness
+
+outages: list[str] = []
+
+
+@aj.job("test:charge")
+async def charge() -> str:
+    return "payment"
+
+
+async def check_service() -> None:
+    if outages:
+        raise aj.Fail(outages.pop())
+
+
+@aj.job("test:fulfill")
+async def fulfill(ctx: aj.DurableContext) -> list[str]:
+    first = await ctx.wait_for(await ctx.dispatch("first", charge))
+    second = await ctx.dispatch("second", charge)
+    await ctx.step("check", check_service)
+    await ctx.wait_for("paid")
+    return [first, await ctx.wait_for(second)]
+
+
+@pytest.fixture
+async def harness(every_url: str) -> AsyncIterator[JobHarness]:
+    outages.clear()
+    async with JobHarness(charge, fulfill, store=every_url) as harness:
+        yield harness
+
+
+async def assert_kept(harness: JobHarness, state: aj.RunState, count: int) -> None:
+    runtime = harness.runtime
+    await harness.advance(2)
+    await runtime.store.retention.purge({state: 1}, 100)
+    result = await runtime.runs.delete_many(state=state)
+    assert (result.done, result.skipped) == (0, count)
+    for run in await runtime.runs.list(state=state):
+        with pytest.raises(aj.RunStateConflict, match="cannot be deleted"):
+            await runtime.runs.delete(run.id)
+
+
+async def test_children_are_kept_until_their_parent_succeeds(harness: JobHarness) -> None:
+    runs = harness.runtime.runs
+    outages.append("down")
+    parent = await fulfill.dispatch()
+    await assert_kept(harness, aj.RunState.SUCCEEDED, 2)
+    await runs.retry(parent.id)
+    await assert_kept(harness, aj.RunState.SUCCEEDED, 2)
+    await runs.send(parent.id, "paid")
+    await harness.drain()
+    assert (await parent.run()).result == ["payment", "payment"]
+    assert (await runs.delete_many(job="test:charge")).done == 2
+
+
+@pytest.mark.slow
+async def test_input_of_a_blocked_run_is_kept(harness: JobHarness) -> None:
+    last = await charge.options(after=[await charge.dispatch(), await charge.options(delay=9).dispatch()]).dispatch()
+    await assert_kept(harness, aj.RunState.SUCCEEDED, 1)
+    await harness.advance(10)
+    assert (await last.run()).state == "succeeded"
+
+
+@pytest.mark.slow
+async def test_key_reaches_the_last_replay(harness: JobHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk, "GROUP_SIZE", 1)
+    runs = harness.runtime.runs
+    outages.extend(["down", "down"])
+    keyed = fulfill.options(idempotency_key="order")
+    run = await keyed.dispatch()
+    for _ in range(2):
+        await harness.drain()
+        run = await run.replay()
+    await assert_kept(harness, aj.RunState.DEAD_LETTERED, 2)
+    await runs.send(fulfill.key("order"), "paid")
+    await assert_kept(harness, aj.RunState.DEAD_LETTERED, 2)
+    assert (await run.run()).state == "succeeded"
+    assert (await keyed.dispatch()).id == run.id
+    assert (await runs.delete_many(everything=True)).skipped == 0
+    assert not list(await runs.list())
