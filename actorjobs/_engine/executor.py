@@ -131,7 +131,7 @@ class Executor:
     async def finish(self, attempt: RunningAttempt, result: AttemptResult) -> Settlement:
         """Redact the attempt's error, end its span, and return its settlement."""
         if result.error is not None:
-            result = replace(result, error=await self._redact(attempt, result.error))
+            result = replace(result, error=await self.redact(attempt, result.error))
         settlement = await attempt.settlement(result)
         if attempt.span is not None:
             attempt.span.end(settlement)
@@ -191,7 +191,7 @@ class Executor:
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
-    async def _redact(self, attempt: RunningAttempt, error: ErrorInfo) -> ErrorInfo:
+    async def redact(self, attempt: RunningAttempt, error: ErrorInfo) -> ErrorInfo:
         """Redact the payload's secrets, which the error may quote."""
         claim = attempt.claim
 

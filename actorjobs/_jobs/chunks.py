@@ -10,7 +10,6 @@ from typing import Any, NoReturn, TypeAlias
 
 from actorjobs._jobs.context import C, JobContext, R, split_results
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
-from actorjobs._jobs.logs import LogSink, RawLine
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs.errors import Fail, InvalidOption
 
@@ -67,7 +66,7 @@ class ChunkContext(JobContext[C]):
             _idempotency_key="",
             _backend=first._backend,
             _actor=first._actor,
-            _log_sink=None if is_mixed else _share_log(members),
+            _log_sink=first._log_sink if len(members) == 1 else None,  # A line may quote any member.
         )
         self._complete_all = complete_all
 
@@ -106,13 +105,3 @@ class ChunkContext(JobContext[C]):
 
 def _reject(name: str) -> NoReturn:
     raise InvalidOption(f"ctx.{name} belongs to one run, but this handler performs a chunk. Use ctx.chunk[i].{name}.")
-
-
-def _share_log(members: Sequence[JobContext[Any]]) -> LogSink | None:
-    sinks = [member._log_sink for member in members if member._log_sink is not None]
-
-    def append(line: RawLine) -> None:
-        for sink in sinks:
-            sink.append(line)
-
-    return LogSink(sinks[0].keep, append) if sinks else None

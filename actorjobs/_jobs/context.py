@@ -415,7 +415,8 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def _as_child(self, request: DispatchRequest[R]) -> DispatchRequest[R]:
         envelope = request.envelope
-        child = envelope.model_copy(update={"parent": self.run_id, "tenant": envelope.tenant or self.tenant})
+        parent = None if len(self.chunk) > 1 else self.run_id  # A shared call belongs to none of its runs.
+        child = envelope.model_copy(update={"parent": parent, "tenant": envelope.tenant or self.tenant})
         return replace(request, envelope=with_inherited_trace(child, self.traceparent or new_traceparent()))
 
     async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
@@ -595,6 +596,8 @@ def split_results(value: object, count: int) -> Sequence[Any]:
     if value is None:
         return [None] * count
     received = f"a value of type {type(value).__name__}"
+    if callable(to_list := getattr(value, "tolist", None)):  # An array or a tensor.
+        value = to_list()
     if isinstance(value, list | tuple):
         results = cast("Sequence[Any]", value)
         if len(results) == count:

@@ -113,7 +113,7 @@ class AttemptResult:
         delay: Seconds until the next attempt.
         permanent: Whether the failure is non-retryable.
         counts: Whether a failed or lost attempt counts against the run. This is `False`
-            if a step counts the failure, or if another run caused the loss of the worker.
+            if a step counts the failure, or if another run may have caused it.
         is_exhausted: Whether a permanent failure came from a step with no tries left.
         value: The handler's return value as JSON text.
         suspension: The state of a durable handler that will be resumed.
@@ -194,7 +194,7 @@ def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
         state=TABLE[S.RUNNING, transition],
         delay=0.0 if is_final else result.delay,
         failures=failures,
-        lost_attempts=counters.lost_attempts,
+        lost_attempts=max(counters.lost_attempts, int(result.is_suspect)),
         reason=reason,
     )
 

@@ -7,12 +7,15 @@ is one more attempt, which is never recorded. It owns the task and the timeout.
 from __future__ import annotations
 
 import logging
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import compress
 from typing import Any
 
+from actorjobs._codec import decode
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.executor import Executor, classify_internal_error
 from actorjobs._engine.outcome import CallResult, classify_each
@@ -31,7 +34,9 @@ logger = logging.getLogger("actorjobs.worker")
 
 PREPARE_SECONDS = 3.0
 """The time limit for preparing a call. Claims that do not start soon count as orphaned."""
-WITHHELD = "The message was withheld, because the chunk contained runs of other tenants."
+WITHHELD = "The message was withheld, because it may quote other runs of the chunk. See the worker's log."
+MIN_QUOTE_LENGTH = 4
+"""The length from which a payload's string also counts as quoted inside a longer word."""
 
 
 class _Member(RunningAttempt):
@@ -187,12 +192,10 @@ class ChunkPerformer:
         has_failed = isinstance(outcome, BaseException) or outcome.outcome is not Outcome.SUCCEEDED
         if span is not None:
             span.end_call(failed=has_failed)
-        results = await self._conclude(members, outcome, definition, failed=has_failed)
-        call.add_results(result.value for result in results)
-        return _withhold_shared_errors(members, results, failed=has_failed)
+        return await self._conclude(call, members, outcome, definition, failed=has_failed)
 
     async def _conclude(
-        self, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
+        self, call: _Call, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
     ) -> list[AttemptResult]:
         """Return each member's result, given the outcome of the call."""
         own = outcome.members if isinstance(outcome, AttemptResult) and outcome.members else [outcome] * len(members)
@@ -205,34 +208,76 @@ class ChunkPerformer:
                 return classify_internal_error(members[index].claim, internal)
 
         results = await classify_each(confirmed, classify)
+        call.add_results(result.value for result in results)
         if len(members) == 1:
             return results
         # Any member may also have caused the rollback of a transaction.
+        shared = [
+            after is not member.rejection and (failed or after is not before)
+            for member, before, after in zip(members, own, confirmed, strict=True)
+        ]
+        withheld = {result.error for result in compress(results, shared) if failed and result.error is not None}
+        if not (failed and all(shared)):
+            withheld |= _find_revealing_errors(members, results)
+        for error in withheld:
+            redacted = await self._executor.redact(members[0], error)
+            logger.warning(
+                "A chunk of %s that starts with run %s failed: %s",
+                definition.name,
+                call.claim.run_id,
+                redacted.stack or redacted.message,
+            )
+        results = [_withhold(result, withheld) for result in results]
         return [
-            _spare(member, result) if after is not member.rejection and (failed or after is not before) else result
-            for member, result, before, after in zip(members, results, own, confirmed, strict=True)
+            _spare(member, result) if is_shared else result
+            for member, result, is_shared in zip(members, results, shared, strict=True)
         ]
 
 
 def _spare(member: _Member, result: AttemptResult) -> AttemptResult:
-    """Keep a shared error from ending a run, which is performed alone instead."""
-    is_intended = result.outcome is Outcome.SUCCEEDED or member.ctx.cancel_reason is CancelReason.CANCELED
-    if is_intended or decide(member.claim, result).state not in TERMINAL:
+    """Keep a shared error from ending a run or using up one of its attempts.
+
+    Only a first attempt is repeated in a chunk. The run is then performed alone, which
+    attributes the error and limits the number of free attempts.
+    """
+    if result.outcome is Outcome.SUCCEEDED or member.ctx.cancel_reason is CancelReason.CANCELED:
         return result
-    return AttemptResult(outcome=Outcome.INTERRUPTED, error=result.error, is_suspect=True)
+    if decide(member.claim, result).state in TERMINAL:
+        return AttemptResult(outcome=Outcome.INTERRUPTED, error=result.error, is_suspect=True)
+    if result.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+        return replace(result, counts=False, is_suspect=member.claim.attempt > 1)
+    return result
 
 
-def _withhold_shared_errors(
-    members: Sequence[_Member], results: Sequence[AttemptResult], *, failed: bool
-) -> list[AttemptResult]:
-    """Keep only the class of an error that several tenants share, as it may quote any of them."""
-    is_shared = failed and len({member.claim.tenant for member in members}) > 1
-    tenants = defaultdict[ErrorInfo | None, set[str | None]](set)
+def _withhold(result: AttemptResult, withheld: Collection[ErrorInfo]) -> AttemptResult:
+    error = result.error
+    if error is None or error not in withheld:
+        return result
+    return replace(result, error=ErrorInfo(name=error.name, message=WITHHELD, frames=error.frames))
+
+
+def _find_revealing_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> set[ErrorInfo]:
+    """Return the errors of several runs that span tenants, or quote only some of those runs."""
+    claims = defaultdict[ErrorInfo, list[Claim]](list)
     for member, result in zip(members, results, strict=True):
-        tenants[result.error].add(member.claim.tenant)
-    return [
-        replace(result, error=ErrorInfo(name=result.error.name, message=WITHHELD, frames=result.error.frames))
-        if result.error is not None and (is_shared or len(tenants[result.error]) > 1)
-        else result
-        for result in results
-    ]
+        if result.error is not None:
+            claims[result.error].append(member.claim)
+    return {
+        error
+        for error, group in claims.items()
+        if len(group) > 1 and len({(claim.tenant, _find_quotes(error, claim.payload)) for claim in group}) > 1
+    }
+
+
+def _find_quotes(error: ErrorInfo, payload: str) -> frozenset[str]:
+    """Return the values of a JSON payload that appear in an error."""
+    words = set(re.findall(r"\w+", error.message))
+    text = error.message + error.stack
+    quotes: set[str] = set()
+    values: list[Any] = [decode(payload)]
+    for value in values:
+        if type(value) in (dict, list):
+            values += value.values() if hasattr(value, "values") else value
+        elif str(value) in words or (isinstance(value, str) and len(value) >= MIN_QUOTE_LENGTH and value in text):
+            quotes.add(str(value))
+    return frozenset(quotes)

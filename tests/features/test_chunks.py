@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,8 +11,10 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from pydantic import BaseModel
 
 import actorjobs as aj
+from actorjobs._jobs.context import split_results
 from actorjobs._store.limits import chunks
 from actorjobs.testing import InlineDispatcher, fake_context
 from actorjobs.testing.harness import JobHarness
@@ -411,3 +414,54 @@ def test_unsupported_declarations_are_rejected() -> None:
         class Localized(InClass):
             name = "chunks:localized"
             locale: str = "en"
+
+
+class Mail(BaseModel):
+    email: str
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("raises", [True, False])
+async def test_members_do_not_store_each_others_data(sqlite_url: str, raises: bool) -> None:
+    @aj.job("test:remind")
+    async def remind(mail: Mail) -> None: ...
+
+    @aj.job("test:mail", chunk=aj.Chunk(3, wait=10), retry_delay=600)
+    async def send(mails: list[Mail], ctx: aj.JobContext) -> list[Exception | None]:
+        ctx.log.warning("Sending to %s", mails)
+        await remind.options(delay=600).dispatch(mails[1])
+        await ctx.dispatch(remind.options(delay=600), mails[1])
+        error = ConnectionError(f"Mailbox {mails[0].email} is full")
+        if raises:
+            raise error
+        return [error] * len(mails)
+
+    async with JobHarness(send, remind, store=sqlite_url) as harness:
+        runtime = harness.runtime
+        await runtime.dispatch_many([send.envelope(Mail(email=f"{name}@example.com")) for name in ("ada", "bob")])
+        await harness.advance(11)
+        assert [run.parent for run in await runtime.runs.list(job="test:remind")] == [None, None]
+        export = repr([record async for record in runtime.privacy.export("payload.email=bob@example.com")])
+        assert "ConnectionError" in export
+        assert "ada@" not in export
+        assert (await runtime.privacy.erase("payload.email=ada@example.com", confirm=True)).counts == {"run": 1}
+
+
+async def test_healthy_member_keeps_all_of_its_retries(sqlite_url: str) -> None:
+    sizes: list[int] = []
+
+    @aj.job("test:mail", chunk=aj.Chunk(2, wait=1), retries=2, retry_delay=5)
+    async def send(mails: list[Mail], ctx: aj.JobContext) -> None:
+        sizes.append(len(mails))
+        if Mail(email="bad") in mails or not ctx.is_last_attempt:
+            raise ConnectionError
+
+    async with JobHarness(send, store=sqlite_url) as harness:
+        handles = await harness.runtime.dispatch_many([send.envelope(Mail(email=name)) for name in ("good", "bad")])
+        await harness.advance(40)
+        assert [(await handle.run()).state for handle in handles] == ["succeeded", "dead_lettered"]
+    assert sizes == [2, 2, *[1] * 6]
+
+
+def test_array_counts_as_a_list_of_results() -> None:
+    assert split_results(array("d", [0.5, 1.5]), 2) == [0.5, 1.5]

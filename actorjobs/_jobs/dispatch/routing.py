@@ -282,7 +282,9 @@ def inherited_fields() -> dict[str, str]:
     if handler is None:
         fields = dict(_trace.get() or {})
     else:
-        fields = {"traceparent": handler.context.traceparent or new_traceparent(), "parent": handler.context.run_id}
+        fields = {"traceparent": handler.context.traceparent or new_traceparent()}
+        if len(handler.context.chunk) <= 1:  # A shared call belongs to none of its runs.
+            fields["parent"] = handler.context.run_id
     tenant = _tenant.get()
     if tenant is not None:
         fields["tenant"] = tenant

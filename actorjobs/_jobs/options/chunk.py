@@ -44,7 +44,7 @@ class Chunk:
         Args:
             size: The maximum number of runs per call, from 1 to 1,000. A chunk also
                 holds at most about 16 MiB of payloads.
-            wait: The time that a due run may wait for its chunk to fill, up to 5
+            wait: The time that a due run may wait for its chunk to fill, up to 60
                 seconds. A full chunk starts immediately.
             by: A selector whose value must be the same for all runs in a chunk, as must
                 their tenant. Only `None` allows a chunk to mix tenants.
@@ -55,6 +55,6 @@ class Chunk:
         set_fields(
             self,
             size=check_integer(size, "size", low=1, high=1000),
-            wait=seconds(wait, "wait", high=5),
+            wait=seconds(wait, "wait", high=60),
             by=None if by is None else check_by(by),
         )
