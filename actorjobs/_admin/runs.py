@@ -43,10 +43,12 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.dispatch.routing import require_step, running_handler
+from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.logs import LogLine
+from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -814,7 +816,8 @@ class Runs:
             The run after the change.
 
         Raises:
-            InvalidOption: `run_at` is not a timezone-aware `datetime`.
+            InvalidOption: `run_at` is not a timezone-aware `datetime`, or is beyond the
+                deadline of the run.
             RunNotFound: The run does not exist.
             RunStateConflict: The run is not waiting.
             DuplicateRun: The run was blocked, and another run holds its unique key.
@@ -827,10 +830,18 @@ class Runs:
                 "run_at must be a datetime, got None. Pass a time such as datetime.now(UTC) + timedelta(hours=1)."
             )
         await self._check_allowed("reschedule", run_id)
+        await self._check_deadline(await self._store.runs.get(run_id), due)
         run = await self._store.runs.reschedule(run_id, due, by)
         self._events.run_changed("rescheduled", run, by=by)
         await self._audit.record_for_run(run, "reschedule", f" to {due.isoformat()}", by=by)
         return run
+
+    async def _check_deadline(self, run: Run, due: datetime | None) -> None:
+        """Raise `InvalidOption` if `due` would postpone a waiting run beyond its deadline."""
+        job = self._registry.jobs.get(run.job)
+        if job and job.deadline is not None and run.state in WAITING and due and due > self._clock.now():
+            start = find_deadline_start(await self._store.runs.history(run.id), run.inserted_at, job.deadline)
+            check_start(job, (due - start).total_seconds())
 
     async def reschedule_many(
         self,
@@ -870,11 +881,18 @@ class Runs:
         plan = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
-            results = await self._store.runs.reschedule_many([run.id for run in group], due, by)
-            for run in results:
-                if isinstance(run, Run):
-                    self._events.run_changed("rescheduled", run, by=by)
-            return [result if isinstance(result, Exception) else result is not None for result in results]
+            results: dict[str, ItemResult] = {}
+            for run in group:
+                try:
+                    await self._check_deadline(run, due)
+                except (InvalidOption, RunNotFound) as error:
+                    results[run.id] = error
+            run_ids = [run.id for run in group if run.id not in results]
+            for run_id, result in zip(run_ids, await self._store.runs.reschedule_many(run_ids, due, by), strict=True):
+                results[run_id] = result if isinstance(result, Exception) else result is not None
+                if isinstance(result, Run):
+                    self._events.run_changed("rescheduled", result, by=by)
+            return [results[run.id] for run in group]
 
         return await self._bulk.run("reschedule", plan, apply, by=by)
 

@@ -104,6 +104,10 @@ class RunningAttempt:
         self.claim = claim
         self.counters: AttemptCounters = claim
         """The run's current counters, which progress can change after the claim."""
+        self.retrying_since = claim.claimed_at
+        """The time from which `max_elapsed` counts, which the `ContextFactory` may set."""
+        self.deadline_start = claim.inserted_at
+        """The time from which the job's deadline counts, which the `ContextFactory` may set."""
         self.slot = slot
         self.traceparent = new_traceparent(claim.traceparent) if span is None else span.traceparent
         self.is_cancelable = False

@@ -13,6 +13,7 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
+from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.envelope_validation import check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
@@ -102,7 +103,7 @@ class DispatchPipeline:
                 return await self.accept(outgoing, tx, is_replay=is_replay, middleware=())
 
             return await wrap_in_middleware(accept, middleware)(envelope)
-        envelope = complete_envelope(envelope, services.registry)
+        envelope = self._complete(envelope)
         with services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
             if self._authorize and not is_replay:
                 await self._authorize(traced[0])
@@ -110,6 +111,14 @@ class DispatchPipeline:
             if accepted.existing:
                 services.tracer.mark_existing(accepted)
             return accepted
+
+    def _complete(self, envelope: Envelope) -> Envelope:
+        """Check that the run can start in time, and return the envelope to store."""
+        registry = self._services.registry
+        if (envelope.delay or envelope.run_at) and envelope.job in registry.jobs:
+            now = self._services.clock.now()
+            check_start(registry.jobs[envelope.job], envelope.delay or ((envelope.run_at or now) - now).total_seconds())
+        return complete_envelope(envelope, registry)
 
     @property
     def _is_tracing(self) -> bool:
@@ -131,9 +140,7 @@ class DispatchPipeline:
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
         inspects_each = self._middleware or self._authorize or services.registry.reads_payloads or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
-            return await self._commit(
-                map_envelopes(envelopes, partial(complete_envelope, registry=services.registry)), tx
-            )
+            return await self._commit(map_envelopes(envelopes, self._complete), tx)
         envelopes = list(envelopes)
         accept_all = partial(self._accept_all, commit=commit or partial(self._commit, tx=tx))
         if self._middleware and envelopes:
@@ -144,7 +151,7 @@ class DispatchPipeline:
         ready: list[Envelope] = []
         for index, envelope in enumerate(envelopes):
             try:
-                ready.append(prepare_envelope(envelope, self._services.registry))
+                ready.append(self._complete(check_envelope(envelope, self._services.registry)))
                 if self._authorize:
                     await self._authorize(ready[-1])
             except ActorJobsError as error:
@@ -227,7 +234,7 @@ class DispatchPipeline:
                 "the event loop. Use `await dispatch(..., tx=...)` instead."
             )
         tx = resolve_transaction(tx)
-        completed = [complete_envelope(envelope, services.registry) for envelope in envelopes]
+        completed = [self._complete(envelope) for envelope in envelopes]
         with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
             with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:
                 results.extend(services.store.dispatches.insert_in(traced, tx))

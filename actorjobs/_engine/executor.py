@@ -21,6 +21,7 @@ from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
 from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.extensions import ContextFactory, Runner, WorkerIncompatible
+from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Services
@@ -37,6 +38,7 @@ from actorjobs.errors import (
     IgnoredCancellation,
     PayloadInvalid,
     RestartActor,
+    StoreUnavailable,
     UnknownJob,
 )
 from actorjobs.telemetry._tracing.tracer import AttemptSpan, Tracer
@@ -186,7 +188,7 @@ class Executor:
             ),
             random=self._services.random.random,
             failures=attempt.ctx.failures,
-            elapsed=(attempt.now() - (internals.last_progress_at or claim.inserted_at)).total_seconds(),
+            elapsed=(attempt.now() - internals.failing_since(attempt.retrying_since)).total_seconds(),
             may_restart_actor=is_restart and await restart_actors(self._services.store, attempt),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
@@ -265,6 +267,8 @@ def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     if isinstance(error, EncryptionKeyMissing | WorkerIncompatible):  # During a deploy, another worker may succeed.
         logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
         return replace(failed(error), outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY)
+    if isinstance(error, StoreUnavailable):  # The context could not be loaded.
+        return replace(failed(error), outcome=Outcome.SNOOZED, delay=RETRY_DELAY)
     if not isinstance(error, UnknownJob | PayloadInvalid):
         # An internal error or a corrupt row. Fail the run: releasing it would retry forever.
         logger.error("Failed to perform run %s (%s)", claim.run_id, claim.job, exc_info=error)

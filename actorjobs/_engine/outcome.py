@@ -48,7 +48,7 @@ class RetryBudget:
             job's custom delay in seconds, or `None` to use the policy.
         random: The source of jitter.
         failures: The number of failures before this attempt.
-        elapsed: Seconds since the dispatch.
+        elapsed: The seconds that count toward `max_elapsed`.
         may_restart_actor: Whether `RestartActor` is exempt from counting as a failure.
     """
 

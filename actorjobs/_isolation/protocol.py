@@ -43,6 +43,8 @@ def encode_attempt_message(
     ctx: JobContext[Any],
     *,
     jitter: float,
+    retrying_since: datetime,
+    deadline_start: datetime,
     trace: Mapping[str, str] | None = None,
 ) -> Message:
     """Build the message with everything that a child needs for one attempt.
@@ -65,7 +67,8 @@ def encode_attempt_message(
         "retry": replace(retry, on=None, never=()).to_json(),
         "exception_paths": exception_paths(definition),
         "claimed_at": claim.claimed_at.isoformat(),
-        "inserted_at": claim.inserted_at.isoformat(),
+        "retrying_since": retrying_since.isoformat(),
+        "deadline_start": deadline_start.isoformat(),
         "is_replay": claim.replay_of is not None,
         "timeout": definition.timeout if claim.timeout is None else claim.timeout,
         "jitter": jitter,

@@ -453,10 +453,10 @@ class ContextInternals:
     def supervisor(self) -> Supervisor | None:
         return self.context._supervisor
 
-    @property
-    def last_progress_at(self) -> datetime | None:
+    def failing_since(self, start: datetime) -> datetime:
+        """Return the later of `start` and the run's latest progress."""
         supervisor = self.supervisor
-        return None if supervisor is None else supervisor.changed_at
+        return start if supervisor is None else max(start, supervisor.changed_at or start)
 
     @property
     def has_stream(self) -> bool:

@@ -64,7 +64,6 @@ class Definition(JobSignature):
         plaintext_fields: The payload fields that are stored unencrypted.
         upcast: The function that migrates older payloads, or `None`.
         messages: The codecs of the declared messages, by name.
-        deadline: The time limit for a whole durable run in seconds, or `None`.
         isolation: The child process settings, or `None` to run in the worker process.
         chunk: The settings for performing many runs per call, or `None`.
         on_lease_loss: Whether the handler is canceled or continues after a lost lease,
@@ -85,7 +84,6 @@ class Definition(JobSignature):
     plaintext_fields: tuple[str, ...] = ()
     upcast: Upcast | None = field(default=None, repr=False)
     messages: Mapping[str, TypeCodec] = field(default_factory=dict[str, TypeCodec], repr=False)
-    deadline: float | None = None
     isolation: Process | None = None
     chunk: Chunk | None = None
     on_lease_loss: OnLeaseLoss | None = None

@@ -11,11 +11,13 @@ is defined instead of in a worker that is handling a failure.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
+from itertools import pairwise
 from typing import Any, Final, TypeAlias, cast
 
+from actorjobs._model.run import HistoryEntry, Outcome, RunState
 from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
 from actorjobs.errors import InvalidOption, describe
@@ -219,9 +221,10 @@ class Retry:
             never: Never retry these exception classes or their subclasses. Takes
                 precedence over `on`.
             max_elapsed: The time limit for retries, in seconds or as a `timedelta`,
-                measured from the dispatch. A retry that would be due after the limit is
-                not scheduled, and the run is dead-lettered. For a durable step, the
-                time is measured from the step's first try.
+                measured from the start of the first attempt that failed, without the
+                time spent snoozed. A retry that would be due after the limit is not
+                scheduled, and the run is dead-lettered. A manual retry resets the time.
+                For a durable step, it is measured from the step's first try.
 
         Raises:
             InvalidOption: An argument has the wrong type or is out of range.
@@ -313,6 +316,32 @@ class Retry:
             raise InvalidOption(
                 f"Expected a stored retry policy as written by Retry.to_json(), with keys {', '.join(_STORED_FIELDS)}."
             ) from None
+
+
+def measure_retry_time(history: Sequence[HistoryEntry], failures: int) -> timedelta:
+    """Return the time that counts toward `max_elapsed`, up to the last entry of a history.
+
+    Only the last `failures` failed attempts were charged to the run.
+    """
+    elapsed = timedelta()
+    for following, entry in pairwise(reversed(history)):
+        if entry.event == "reopened":
+            break
+        if entry.state is not RunState.SCHEDULED:
+            elapsed += following.at - entry.at
+        failures -= entry.event in (Outcome.FAILED, Outcome.TIMED_OUT)
+        if failures <= 0 and entry.event == "started":
+            break
+    return elapsed
+
+
+def find_deadline_start(history: Sequence[HistoryEntry], inserted_at: datetime, deadline: float) -> datetime:
+    """Return the time from which a deadline counts. Retrying an overdue run restarts it."""
+    start = inserted_at
+    for entry in history:
+        if entry.event == "reopened" and (entry.at - start).total_seconds() >= deadline:
+            start = entry.at
+    return start
 
 
 def exceeds_max_elapsed(policy: Retry, elapsed: float, delay: float) -> bool:

@@ -28,7 +28,7 @@ from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import POISON_THRESHOLD, is_new_checkpoint
-from actorjobs._model.retry import override_retry
+from actorjobs._model.retry import Retry, find_deadline_start, measure_retry_time, override_retry
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
@@ -87,6 +87,8 @@ class ContextBuilder:
             save_update=self._save_update,
             journal_writer=self._journal_writer,
         )
+        if claim.failures or definition.deadline is not None:
+            await self._load_time_limits(attempt, definition)
         if claim.has_stream:
             await backend.open_stream().load()
         sink = None
@@ -130,15 +132,23 @@ class ContextBuilder:
                 "Deploy a durable handler, or cancel the run with --force."
             )
 
+    async def _load_time_limits(self, attempt: RunningAttempt, definition: Definition) -> None:
+        """Set the start times of `max_elapsed` and the deadline, if they depend on the history."""
+        claim = attempt.claim
+        runs = self._services.store.runs
+        if claim.failures and _get_retry(claim, definition).max_elapsed is not None:
+            attempt.retrying_since -= measure_retry_time(await runs.history(claim.run_id), claim.failures)
+        deadline = definition.deadline
+        if deadline is not None and (claim.claimed_at - claim.inserted_at).total_seconds() >= deadline:
+            attempt.deadline_start = find_deadline_start(await runs.history(claim.run_id), claim.inserted_at, deadline)
+
     def _add_journal(self, ctx: DurableContext[Any], attempt: RunningAttempt, definition: Definition) -> None:
         claim = attempt.claim
         options = JournalOptions(
             definition=definition,
-            retry=definition.retry
-            if claim.retry is None
-            else override_retry(definition.retry, codec.decode(claim.retry)),
+            retry=_get_retry(claim, definition),
             timeout=definition.timeout if claim.timeout is None else claim.timeout,
-            inserted_at=claim.inserted_at,
+            deadline_start=attempt.deadline_start,
             is_new=claim.attempt == 1 and claim.replay_of is None,
             is_last_chance=claim.lost_attempts == POISON_THRESHOLD - 1,
             payload=claim.payload,
@@ -159,6 +169,10 @@ class ContextBuilder:
                 if batch:
                     return Batch(parse_batch_id(batch), self._dispatcher)
         return None
+
+
+def _get_retry(claim: Claim, definition: Definition) -> Retry:
+    return definition.retry if claim.retry is None else override_retry(definition.retry, codec.decode(claim.retry))
 
 
 async def _encode_log(

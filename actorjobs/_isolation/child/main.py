@@ -190,7 +190,7 @@ class Child:
         tracer = self._get_tracer(message)
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         backend = PipeJournal(requests, datetime.fromisoformat(message["claimed_at"]))
-        inserted_at = datetime.fromisoformat(message["inserted_at"])
+        deadline_start = datetime.fromisoformat(message["deadline_start"])
         runs: list[Message] = message["members"] or [message]
         channels = [Requests(self._pipe, message["run"], i) for i in range(len(message["members"]))] or [requests]
         contexts = [self._build_context(definition, *run) for run in zip(runs, channels, strict=True)]
@@ -198,7 +198,7 @@ class Child:
         if message["members"]:
             ctx = ChunkContext(contexts, traceparent=message["context"]["traceparent"])
         if isinstance(ctx, DurableContext):
-            backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, inserted_at))
+            backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, deadline_start))
         if tracer is not None:
             variables.run(tracer.attach_context, message["trace"])
         work = self._handle(definition, message, ctx, dispatcher)
@@ -214,7 +214,7 @@ class Child:
             run = runs[index]
             self._should_recycle |= is_resource_error(error)
             is_restart = self._actor is not None and isinstance(sole_error(error), RestartActor)
-            since = internals.last_progress_at or datetime.fromisoformat(run["inserted_at"])
+            since = internals.failing_since(datetime.fromisoformat(run["retrying_since"]))
             budget = RetryBudget(
                 retry=decode_retry(run, definition),
                 backoff_override=lambda count, error: definition.backoff_override(
@@ -301,12 +301,12 @@ def _open_log_sink(message: Message, requests: Requests) -> LogSink | None:
     return LogSink(keep, requests.send_line)
 
 
-def _journal_options(message: Message, definition: Definition, inserted_at: datetime) -> JournalOptions:
+def _journal_options(message: Message, definition: Definition, deadline_start: datetime) -> JournalOptions:
     return JournalOptions(
         definition=definition,
         retry=decode_retry(message, definition),
         timeout=message["timeout"],
-        inserted_at=inserted_at,
+        deadline_start=deadline_start,
         is_new=message["context"]["attempt"] == 1 and not message["is_replay"],
         payload=message["payload"],
         constructor_args=message["constructor_args"],

@@ -73,7 +73,13 @@ class ProcessPool:
             trace = None if self._tracer is None else self._tracer.inject_context()
             message, *members = (
                 encode_attempt_message(
-                    definition, run.claim, run.ctx, jitter=self._services.random.random(), trace=trace
+                    definition,
+                    run.claim,
+                    run.ctx,
+                    jitter=self._services.random.random(),
+                    retrying_since=run.retrying_since,
+                    deadline_start=run.deadline_start,
+                    trace=trace,
                 )
                 for run in (attempt, *attempt.members)
             )

@@ -22,7 +22,7 @@ from actorjobs._jobs.dispatch.routing import (
     inherited_fields,
     require_step,
 )
-from actorjobs._jobs.dispatch.signature import JobSignature
+from actorjobs._jobs.dispatch.signature import JobSignature, check_start
 from actorjobs._jobs.options.spec import (
     EnvelopeOptions,
     Options,
@@ -449,6 +449,7 @@ class BaseDispatchable(Generic[R]):
         tx = overrides.pop("tx", None)
         if overrides:
             values |= envelope_fields(overrides)
+            check_start(job, values.get("delay") or 0.0)
         if "retry" in overrides:
             values["retry"] = overrides["retry"].to_json()
         relation = overrides.get("trace") or job.declared.get("trace")

@@ -19,7 +19,7 @@ from actorjobs._jobs.options.spec import (
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload, no_repr_fields
 from actorjobs._model.run import Envelope
 from actorjobs._support.validation import set_fields
-from actorjobs.errors import ResultInvalid
+from actorjobs.errors import InvalidOption, ResultInvalid
 
 
 class ValidationCache:
@@ -69,6 +69,7 @@ class JobSignature:
         script: The handler's import path, or `None` for a `JobRef`.
         version: The current version of the payload format.
         max_size: The size limit for the payload and the result, in bytes of JSON.
+        deadline: The time limit for a whole durable run, in seconds.
         template: The envelope fields that all runs of the job share.
         returns_none: Whether `None` is a valid result.
         validated: The envelopes that this job has already validated.
@@ -81,6 +82,7 @@ class JobSignature:
     script: str | None = None
     version: int = 1
     max_size: int = LIMITS.payload
+    deadline: float | None = None
     template: Mapping[str, Any] = field(init=False, repr=False)
     returns_none: bool = field(init=False, repr=False)
     validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)
@@ -151,3 +153,12 @@ def _accepts_none(result: TypeCodec) -> bool:
         return result.conform(None) is None
     except ResultInvalid:
         return False
+
+
+def check_start(job: JobSignature, seconds: float) -> None:
+    """Raise `InvalidOption` if a run that is due after `seconds` would miss the job's deadline."""
+    if job.deadline is not None and seconds >= job.deadline:
+        raise InvalidOption(
+            f"Expected a run of {job.name} to be due within its deadline of {job.deadline:g} s, but it would be due "
+            f"after {seconds:g} s. Choose an earlier time, or increase deadline=."
+        )

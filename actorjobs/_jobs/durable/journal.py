@@ -82,7 +82,7 @@ class JournalOptions(NamedTuple):
             with.
         retry: The default retry policy of steps.
         timeout: The default time limit per try, in seconds.
-        inserted_at: The time of the dispatch, from which the job's deadline is measured.
+        deadline_start: The time from which the job's deadline is measured.
         is_new: Whether the journal is known to be empty, which saves a query.
         is_last_chance: Whether another lost worker would make the run poison.
         payload: The payload as JSON text, for redaction.
@@ -92,7 +92,7 @@ class JournalOptions(NamedTuple):
     definition: Definition | None
     retry: Retry
     timeout: float | None = None
-    inserted_at: datetime | None = None
+    deadline_start: datetime | None = None
     is_new: bool = True
     is_last_chance: bool = False
     payload: str | None = None
@@ -677,9 +677,9 @@ class Journal:
     @property
     def _deadline(self) -> datetime | None:
         definition = self.options.definition
-        if definition is None or definition.deadline is None or self.options.inserted_at is None:
+        if definition is None or definition.deadline is None or self.options.deadline_start is None:
             return None
-        return self.options.inserted_at + timedelta(seconds=definition.deadline)
+        return self.options.deadline_start + timedelta(seconds=definition.deadline)
 
     def _on_deadline(self) -> None:
         self._is_overdue = True

@@ -566,7 +566,10 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
     match cause := sole_error(error):
         case Snooze():
             due_at = journal.backend.now() + timedelta(seconds=cause.delay)
-            await journal.save(current.entry._replace(seq=journal.next_seq(), due_at=due_at))
+            started_at = current.entry.started_at
+            if started_at is not None and current.retry.max_elapsed is not None:  # A snooze does not count toward it.
+                started_at += timedelta(seconds=cause.delay)
+            await journal.save(current.entry._replace(seq=journal.next_seq(), due_at=due_at, started_at=started_at))
             return None
         case Cancel() | RunCanceled():
             await current.seal_stream()

@@ -325,8 +325,8 @@ class JobOptions(_SharedOptions, total=False):
     deadline: Annotated[Duration | None, partial(seconds, positive=True, high=_TEN_YEARS)]
     """The time limit for a whole durable run, measured from the dispatch, up to 10 years.
 
-    When it passes, the handler receives `RunCanceled` and can compensate. This option
-    requires a `DurableContext`.
+    When it passes, the handler receives `RunCanceled` and can compensate. A `delay` or
+    `run_at` beyond it raises `InvalidOption`. This option requires a `DurableContext`.
     """
     max_size: Annotated[int, check_max_size]
     """The size limit for the payload, the result, and each step result or checkpoint.

@@ -1,0 +1,69 @@
+"""`max_elapsed` and `deadline` with delays, snoozes, and operator actions."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+import actorjobs as aj
+from actorjobs.testing.harness import JobHarness
+
+
+@aj.job("test:renew", deadline=60)
+async def renew(ctx: aj.DurableContext) -> None:
+    await ctx.wait_for("paid")
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("durable", [False, True])
+async def test_max_elapsed_counts_only_the_time_spent_retrying(every_url: str, durable: bool) -> None:
+    calls = 0
+
+    async def call() -> None:
+        nonlocal calls
+        calls += 1
+        raise aj.Snooze(30) if calls == 2 else ConnectionError
+
+    async def with_step(ctx: aj.DurableContext) -> None:
+        await ctx.step("call", call)
+
+    job = aj.job("test:call", retry=aj.Retry(20, aj.Fixed(5), max_elapsed=12))(with_step if durable else call)
+    async with JobHarness(job, store=every_url) as harness:
+        run = await job.options(delay=30).dispatch()
+        await harness.advance(100)
+        assert (calls, (await run.run()).state) == (4, "dead_lettered")
+        await harness.runtime.runs.retry(run.id)
+        await harness.advance(30)
+        assert (calls, (await run.run()).state) == (7, "dead_lettered")
+
+
+@pytest.mark.slow
+async def test_retrying_an_overdue_run_restarts_its_deadline(every_url: str) -> None:
+    async with JobHarness(renew, store=every_url) as harness:
+        run = await renew.dispatch()
+        await harness.advance(70)
+        await harness.runtime.runs.retry(run.id)
+        await harness.advance(59)
+        assert (await run.run()).state == "scheduled"
+        await harness.advance(2)
+        assert (await run.run()).state == "canceled"
+
+
+async def test_due_time_beyond_the_deadline_is_rejected(sqlite_url: str) -> None:
+    with pytest.raises(aj.InvalidOption, match="within its deadline"):
+        renew.options(delay=60).envelope()
+    async with JobHarness(renew, store=sqlite_url) as harness:
+        runtime = harness.runtime
+        late = harness.clock.now() + timedelta(seconds=61)
+        run = await renew.options(delay=59).dispatch()
+        for action in (
+            renew.options(run_at=late).dispatch,
+            lambda: runtime.dispatch_many([renew.options(run_at=late).envelope()]),
+            lambda: run.replay(delay=61),
+            lambda: runtime.runs.reschedule(run.id, late),
+        ):
+            with pytest.raises(aj.InvalidOption, match="within its deadline"):
+                await action()
+        [(run_id, _)] = (await runtime.runs.reschedule_many(state="scheduled", run_at=late)).failed
+        assert run_id == run.id
