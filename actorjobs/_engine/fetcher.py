@@ -136,7 +136,7 @@ class Fetcher:
         self._may_have_orphans = False
         self._check_candidates_at = math.inf
         self.is_deferred = False
-        """Whether the last claim left due runs that it will take within a few seconds."""
+        """Whether the last claim left due runs that it will take within a minute."""
         self._background = Background(name=f"fetcher for {queue}", work=self._fetch)
         self._log = ErrorLog(
             logger,

@@ -118,7 +118,7 @@ class ClaimResult:
             waiting. It is 0 after a successful claim, so that the caller starts those
             runs and claims again.
         has_poison_candidates: Whether a due run was skipped because it was lost twice.
-        is_deferred: Whether due runs were left to be claimed within a few seconds.
+        is_deferred: Whether due runs were left to be claimed within a minute.
     """
 
     claims: Sequence[Claim]

@@ -135,6 +135,7 @@ async def test_retried_runs_are_requeued_and_executed(make_runtime: MakeRuntime)
         ids = await dispatch_runs(runtime, 9, delay=3600)
         await runtime.runs.cancel_many(job="test:many")
         assert (await runtime.runs.retry_many(state="canceled", by="ann")).done == 9
+        await runtime.runs.reschedule_many(state="scheduled")
         for run_id in ids:
             assert (await runtime.runs.wait(run_id, timeout=60)).state is aj.RunState.SUCCEEDED
 

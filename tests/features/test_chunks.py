@@ -91,15 +91,17 @@ async def test_a_returned_exception_fails_only_its_run(sqlite_url: str, job: Any
 
 @pytest.mark.slow_variants
 @both_processes
-async def test_a_shared_error_is_retried_together_and_then_alone(every_url: str, job: Any) -> None:
+async def test_a_shared_error_is_retried_together_and_then_alone(
+    every_url: str, job: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     runs = await perform(every_url, job, job.envelopes(make_items(second="raise")))
     assert states(runs) == ONE_DEAD
-    assert [run.attempt for run in runs] == [3] * 4
+    assert [(run.attempt, run.failures) for run in runs] == [(3, 0), (4, 2), (3, 0), (3, 0)]
     assert calls(runs) == [[0], [2], [3]]
-    for run in runs:
-        assert "rejected" in run.errors[0].message
-        assert "in process" in run.errors[0].stack
-        assert "hidden-" not in repr(run.errors)
+    assert ["rejected" in run.errors[-1].message for run in runs] == [False, True, False, False]
+    assert "in process" in runs[1].errors[-1].stack
+    assert any("A chunk of" in line and "rejected" in line for line in caplog.messages)
+    assert "hidden-" not in repr([run.errors for run in runs]) + caplog.text
 
 
 @pytest.mark.slow
@@ -269,10 +271,9 @@ async def test_logs_are_redacted_with_the_secrets_of_all_members(sqlite_url: str
     async with JobHarness(job, store=sqlite_url) as harness:
         runs = await finish(harness, await harness.runtime.dispatch_many(job.envelopes(make_items(second="log"))))
         for n, run in enumerate(runs):
-            shared, own = await harness.runtime.runs.logs(run.id)
-            assert shared.message.startswith("shared")
-            assert "hidden-" not in shared.message
-            assert own.message == f"own {n}"
+            [own] = await harness.runtime.runs.logs(run.id)
+            assert own.message.startswith(f"own {n}")
+            assert "hidden-" not in own.message
 
 
 @pytest.mark.slow

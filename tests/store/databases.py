@@ -55,7 +55,7 @@ def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
 
 def cache_startup_work(patch: pytest.MonkeyPatch) -> None:
     """Cache the pure functions that dominate a runtime's schema check and first purge."""
-    for module, name in ((retention, "is_active_parent"), (retention, "is_awaited"), (batches, "is_active_parent")):
+    for module, name in ((retention, "is_needed"), (batches, "is_active_parent")):
         patch.setattr(module, name, cache(getattr(module, name)))
 
     compare_column = comparison._compare_column
