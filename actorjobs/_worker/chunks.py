@@ -253,7 +253,8 @@ def _withhold(result: AttemptResult, withheld: Collection[ErrorInfo]) -> Attempt
     error = result.error
     if error is None or error not in withheld:
         return result
-    return replace(result, error=ErrorInfo(name=error.name, message=WITHHELD, frames=error.frames))
+    frames = tuple(replace(frame, code=()) for frame in error.frames)  # The source may repeat the message.
+    return replace(result, error=ErrorInfo(name=error.name, message=WITHHELD, frames=frames))
 
 
 def _find_revealing_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> set[ErrorInfo]:

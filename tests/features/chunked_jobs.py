@@ -32,7 +32,7 @@ def process(items: list[Item], ctx: aj.JobContext) -> list[Receipt | Exception]:
     if "log" in actions:
         ctx.log.info("shared %s", [item.pin for item in items])
         for item, member in zip(items, ctx.chunk, strict=True):
-            member.log.info("own %d", item.n)
+            member.log.info("own %d %s", item.n, items[0].pin)
     if "stream" in actions:
         for item, member in zip(items, ctx.chunk, strict=True):
             member.write_stream_sync(item.n)

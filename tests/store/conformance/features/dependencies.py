@@ -81,7 +81,7 @@ class Waiting(StoreFixtures):
         await store.runs.cancel(canceled.run_id, None, None)
         await end(store, canceled, Outcome.CANCELED)
         await end(store, deleted)
-        await store.runs.delete(deleted.run_id)
+        await store.runs.delete_many([deleted.run_id], erase=True)
         await end(store, dead, Outcome.FAILED, permanent=True)
         unblocked = await unblock(store, *(claim.run_id for claim in (canceled, deleted, dead)))
         assert {summary.run_id for summary in unblocked.canceled} == set(waiting[:2])
