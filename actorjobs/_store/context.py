@@ -45,7 +45,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
-from actorjobs._store.sql.job_histories import JobHistories
+from actorjobs._store.sql.jobs import JobHistories, ScriptResolver
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import (
     OMITTED,
@@ -56,7 +56,6 @@ from actorjobs._store.sql.rows import (
     row_to_attempt,
     row_to_run,
 )
-from actorjobs._store.sql.scripts import ScriptResolver
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import get_pacing
 from actorjobs.errors import RunNotFound

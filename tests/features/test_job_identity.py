@@ -10,13 +10,15 @@ import actorjobs as aj
 from tests.conftest import MakeRuntime
 from tests.support.fleet import Fleet
 
+pytestmark = pytest.mark.slow_variants
+
 CHANGES = ["name", "optional", "field", "value", "name optional field value"]
 
 
 @pytest.fixture
-def runs_url(any_url: str) -> str:
+def runs_url(every_url: str) -> str:
     """Make `make_runtime` use each database."""
-    return any_url
+    return every_url
 
 
 class Release:
@@ -159,6 +161,23 @@ async def test_order_holds_during_a_rolling_deploy(runs_url: str, changes: str, 
     assert calls == [1, -1, 2, -2, 3, -3, 4, -4, 5, -5]
 
 
+@pytest.mark.parametrize("changes", ["name", "field"])
+@pytest.mark.parametrize("delay", [None, 1])
+async def test_order_holds_after_a_rollback(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, delay: float | None
+) -> None:
+    calls: list[int] = []
+    old, new = (Release(change, limits=lambda by: aj.Ordered(by=by), calls=calls) for change in ("", changes))
+    async with make_runtime(old.job, clock=clock).client(), make_runtime(new.job, clock=clock).client() as runtime:
+        await new.dispatch(runtime, event=1, delay=delay)
+        await clock.advance(2)
+    for event, release in ((2, old), (3, new)):
+        async with make_runtime(release.job, clock=clock) as runtime:
+            await release.dispatch(runtime, event=event)
+            await clock.advance(1)
+    assert calls == [1, 2, 3]
+
+
 async def test_rate_window_and_pause_follow_a_renamed_field(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
     old, new = (Release(change, limits=lambda by: aj.Rate(1, per=60, by=by)) for change in ("", "name field"))
     async with make_runtime(old.job, clock=clock) as runtime:
@@ -282,3 +301,25 @@ async def test_step_does_not_repeat_its_dispatches(make_runtime: MakeRuntime, cl
     async with make_runtime(parent, new.job, clock=clock):
         await clock.advance(120)
     assert (old.calls, sorted(new.calls)) == ([1, 1], [1, 2])
+
+
+async def test_early_message_reaches_a_run_with_the_new_name(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    async def order(ctx: aj.DurableContext) -> None:
+        await ctx.wait_for("paid")
+
+    old, new = aj.job("a")(order), aj.job("b", aliases=["a"])(order)
+    async with make_runtime(old, clock=clock) as runtime:
+        await runtime.runs.send(old.key("order-7"), "paid")
+    async with make_runtime(new, clock=clock):
+        handle = await new.options(idempotency_key="order-7").dispatch()
+        await clock.advance(5)
+        assert (await handle.run()).state == "succeeded"
+
+
+async def test_keys_are_found_in_a_transaction(make_runtime: MakeRuntime) -> None:
+    old, new = Release(), Release("name optional")
+    async with make_runtime(old.job).client() as before, make_runtime(new.job).client() as after:
+        first = await new.dispatch(after, idempotency_key="once")
+        async with before.store.engine.begin() as tx:
+            await before.dispatch(old.job.envelope(old.item()), tx=tx)  # The next dispatch may take the fast path.
+            assert (await before.dispatch(old.job.envelope(old.item(), idempotency_key="once"), tx=tx)).id == first

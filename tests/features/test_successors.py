@@ -571,7 +571,7 @@ async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime
 
 @pytest.mark.parametrize("action", ["cancel", "delete", "expire"])
 async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
-    any_url: str, clock: aj.VirtualClock, action: str
+    every_url: str, clock: aj.VirtualClock, action: str
 ) -> None:
     @aj.job("reinstated:index", retry=aj.Retry(2, aj.Fixed(5)), unique=aj.Unique(while_="queued"))
     async def index(ctx: aj.JobContext) -> None:
@@ -582,7 +582,7 @@ async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
     @aj.job("reinstated:notify")
     async def notify() -> None: ...
 
-    async with aj.Runtime(store=any_url, jobs=[index, notify], clock=clock) as runtime:
+    async with aj.Runtime(store=every_url, jobs=[index, notify], clock=clock) as runtime:
         async with runtime.batch("index") as batch:
             original = await batch.dispatch(index)
         dependent = await notify.options(after=[original]).dispatch()

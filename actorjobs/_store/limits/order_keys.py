@@ -42,7 +42,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         partitions = self._context.partitions
         lists = {
             "queues": {queue, *partitions.queues_with_order},
-            "keys": partitions.ordered_jobs,
+            "keys": {name for job in partitions.ordered_jobs for name in self._context.jobs.names(job)},
             "limited": partitions.ordered_queues,
             "jobs": partitions.job_names if partitions.ordered_queues else (),
         }
@@ -50,7 +50,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         return {"ns": self._context.namespace, "at": now, **packed}
 
     def assign_oldest(self, connection: Connection, parameters: Mapping[str, Any]) -> bool:
-        """Assign keys to the oldest due runs, and return `False` if all of them are locked."""
+        """Assign keys to the oldest due runs, and return `False` if all are locked or too new."""
         syntax = self._context.dialect.syntax
         query = statement(syntax, f"SELECT id {self._unassigned} ORDER BY available_at LIMIT {BATCH_SIZE}")
         run_ids = [read_id(row[0]) for row in connection.execute(query, parameters)]
@@ -126,17 +126,23 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         """Return the IDs of the runs, grouped by the key that the current code gives them."""
         context = self._context
         syntax = context.dialect.syntax
-        query = f"""SELECT queue, id, job, version, tenant, priority, payload FROM actorjobs_runs
+        query = f"""SELECT queue, id, job, version, tenant, priority, payload, order_key FROM actorjobs_runs
 WHERE {syntax.in_ids} ORDER BY id {lock}"""
         rows: list[Any] = list(connection.execute(statement(syntax, query), {"ids": syntax.pack_ids(run_ids)}))
         by_key: dict[str, list[str]] = {}
-        for queue, stored_id, job, version, tenant, priority, payload in rows:
+        for queue, stored_id, job, version, tenant, priority, payload, stored_key in rows:
+            # A newer release may have dispatched the run, under another name or version.
+            definition = next(filter(None, map(context.jobs.definitions.get, context.jobs.names(job))), None)
             run_id = read_id(stored_id)
             plaintext = context.cipher.decrypt(run_id, payload)
-            run = partial_envelope(queue, run_id, job, version, tenant, priority, plaintext)
+            run = partial_envelope(
+                queue, run_id, definition.name if definition else job, version, tenant, priority, plaintext
+            )
             with suppress_instrumentation(suppress=False):  # `by=` may call application code.
                 partition_key = context.partitions.compute_key(run, strict=False)
-            by_key.setdefault(parse_order_key(partition_key) or "", []).append(run_id)
+            key = parse_order_key(partition_key) or ""
+            if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
+                by_key.setdefault(key, []).append(run_id)
         return by_key
 
     def _assign(self, connection: Connection, run_ids: Sequence[str], lock: str) -> bool:

@@ -13,9 +13,9 @@ from datetime import datetime, timedelta
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, update
 
+from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
-from actorjobs._jobs.versions.history import map_original_keys
 from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads

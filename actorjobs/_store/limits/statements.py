@@ -162,7 +162,7 @@ ORDER BY partition_key, available_at LIMIT :most""")
 SELECT id, job, version, tenant, priority, payload FROM {due}
 WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
-  AND {self._in_list("job", "jobs")}
+  AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
 LIMIT :most {skipping}""")
             for waiting in syntax.is_waiting
         ]

@@ -67,7 +67,7 @@ class LimitVersions:
         An upcast may change the value of a key, which older code cannot compute.
         """
         keyed = [job for job in request.jobs if self._context.partitions.reads_payload(job, request.queue)]
-        workers = self._read_workers(connection).values() if keyed else ()
+        workers = self._read_workers(connection).values() if keyed or self._context.partitions.has_order else ()
         outdated = {
             job
             for worker in workers
@@ -88,5 +88,7 @@ class LimitVersions:
                 rows = list(connection.execute(self._select_metadata, {**where, "id": worker_id}))
                 worker = parse_worker_metadata(rows[0][0]) if rows else None
             workers[worker_id] = worker or WorkerMetadata()
+        if self._context.partitions.has_order and workers.keys() - self._workers.keys():
+            self._context.jobs.load(connection)  # A new worker may have renamed an ordered job.
         self._workers = workers
         return workers

@@ -30,7 +30,7 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
     if where.state is not None:
         conditions.append(runs.c.state.in_([state.value for state in where.state]))
     if where.job is not None:
-        is_job = runs.c.job.in_(context.jobs.names(where.job))
+        is_job: ColumnElement[bool] = runs.c.job.in_(context.jobs.names(where.job))
         if where.job.endswith("*"):
             is_job = func.substr(runs.c.job, 1, len(where.job) - 1) == where.job[:-1]
         conditions.append(is_job)

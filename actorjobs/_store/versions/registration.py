@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.versions.history import JobHistory, find_changes, map_original_keys
+from actorjobs._jobs.history import JobHistory, find_changes, map_original_keys
 from actorjobs._store.context import Repository, writes
 from actorjobs._store.limits.overrides import move_settings
 from actorjobs.errors import StoreUnavailable

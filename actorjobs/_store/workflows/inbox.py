@@ -22,7 +22,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._store.sql.job_histories import is_other_name
+from actorjobs._store.sql.jobs import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import BATCH_SIZE
