@@ -376,7 +376,8 @@ def decide_recovery(entries: Sequence[Entry], failed_run: str | None, compensate
         recovery = recovery._replace(advice=advice if failed_run else f"{advice} Use `runs retry`.", can_replay=False)
     if failed_run is not None and recovery.can_retry:
         advice = (
-            f"A retry would only repeat the failure of run {failed_run}. Recover that run, and then retry this one."
+            f"A retry would only repeat the failure of run {failed_run}. Recover that run, and then retry this one. "
+            "If that run was deleted, retry this one from the step that dispatched it."
         )
         recovery = recovery._replace(advice=advice, can_retry=False)
     return recovery

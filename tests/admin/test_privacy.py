@@ -314,7 +314,7 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
         # Digests are deleted with their run.
         "runs": {"batch", "claimed_by", "actor", "retry", "fingerprint", "unique_digest", "error_group"},
         "attempts": {"outcome", "next_state", "worker", "actor"},
-        "steps": {"kind", "branch", "hidden_fields"},
+        "steps": {"kind", "role", "branch", "hidden_fields"},
         "waits": {"name"},  # `name` and `received_by` repeat the name of a journal entry.
         "messages": {"hidden_fields", "received_by", "sender"},  # The sender is a principal.
         "events": {"event"},

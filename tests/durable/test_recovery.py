@@ -163,6 +163,18 @@ async def test_parent_continues_once_its_compensated_child_is_replayed(harness: 
     assert ((await run.run()).state, done) == ("succeeded", UNDONE + SHIPPED)
 
 
+@pytest.mark.slow
+async def test_parent_of_a_deleted_child_is_retried_from_its_dispatch(harness: JobHarness) -> None:
+    runs = harness.runtime.runs
+    run = await perform(harness, parent.dispatch(), "charge")
+    [child] = await runs.list(job=saga.name)
+    await runs.delete(child.id)
+    with pytest.raises(aj.RunStateConflict, match="from the step that dispatched it"):
+        await runs.retry(run.id)
+    await perform(harness, runs.retry(run.id, from_step="order"))
+    assert done == SHIPPED
+
+
 async def wrap_failure(ctx: aj.DurableContext) -> None:
     try:
         await ctx.options(retry=ONCE).step("send", flaky, "send")

@@ -133,11 +133,14 @@ class _Result:
             self.renewed_keys[envelope.id] = key
         return None
 
+    def _renew_key(self, envelope: Envelope, run: Row) -> None:
+        if envelope.id in self.renewed_keys:
+            update_run(self.connection, run, deduplication_key=self.renewed_keys[envelope.id])
+
     def add_run(self, new: NewRun) -> Accepted:
         """Record the changes that a newly inserted run causes."""
         envelope, row = new
-        if envelope.id in self.renewed_keys:
-            update_run(self.connection, row, deduplication_key=self.renewed_keys[envelope.id])
+        self._renew_key(envelope, row)
         if envelope.replay_of is not None:
             self.successors.append((envelope.replay_of, row["id"]))
             if envelope.replay_from is not None:
@@ -162,6 +165,7 @@ class _Result:
                     supersede(self.context, self.connection, new)
                 case _Replace(duplicate, new):
                     replace(self.context, self.connection, duplicate, new)
+                    self._renew_key(new[0], duplicate)
         if self.dependents is not None:
             record_dependencies(self.context, self.connection, self.dependents)
 

@@ -75,7 +75,10 @@ def load_recovery(
     query = select(*columns).where(steps.c.run_id == run_id, steps.c.role.is_not(None)).order_by(steps.c.seq)
     entries = [Entry(**sanitize_row(steps, row)[0]) for row in connection.execute(query).mappings()]
     awaited = (entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run)
-    holders = filter(None, (find_current_holder(context, connection, other_id) for other_id in awaited))
+    holders = (  # A run that was deleted cannot succeed either.
+        find_current_holder(context, connection, other_id) or {"id": other_id, "state": RunState.CANCELED}
+        for other_id in awaited
+    )
     failed = (run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried)
     return decide_recovery(
         entries, next(failed, None), min(_find_compensated_children(connection, run_id), default=None)
