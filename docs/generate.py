@@ -32,7 +32,7 @@ CAUSES = {
     Transition.EXPIRE: "The `expires_in` deadline passes.",
     Transition.RESCHEDULE: "You change the start time.",
     Transition.REPLACE: "A new dispatch replaces a waiting unique run.",
-    Transition.REOPEN: "You retry a finished run.",
+    Transition.REOPEN: "You retry a finished run. If it isn't due yet, it becomes `scheduled` instead.",
 }
 
 TEMPLATE = """\
@@ -59,7 +59,8 @@ stateDiagram-v2
 |---|---|---|---|
 {transitions}
 
-A run leaves a terminal state only if you [retry it](../production/dead-letters.md), and you can't retry a run that
+You can also cancel a dead letter that [holds its `Ordered` key](../jobs/ordering.md#dead-letters). Otherwise,
+a run leaves a terminal state only if you [retry it](../production/dead-letters.md), and you can't retry a run that
 succeeded. For runs whose worker dies, see [Poison runs](../explanation/delivery.md#poison-runs).
 """
 

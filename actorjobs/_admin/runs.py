@@ -41,8 +41,9 @@ from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
+from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.request import run_failed_error
-from actorjobs._jobs.dispatch.routing import require_step, running_handler
+from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
@@ -1092,9 +1093,9 @@ class Runs:
 
     async def _check_deadlock(self, run: Run) -> None:
         """Raise `Fail` if the calling handler holds an `Ordered` key that the run needs."""
-        handler = running_handler.get()
-        if handler is not None and self._registry.partitions.order_name(handler.context.job, handler.context.queue):
-            deadlock = await self._store.runs.find_deadlock(handler.context.run_id, run.id)
+        ctx = running_context()
+        if ctx is not None and self._registry.partitions.order_name(ctx.job, ctx.queue):
+            deadlock = await self._store.runs.find_deadlock(ctx.run_id, run.id)
             if deadlock is not None:
                 raise Fail(deadlock)
 

@@ -13,6 +13,7 @@ from actorjobs._admin import bulk
 from actorjobs._store.context import quarantine
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness
+from tests.conftest import MakeRuntime
 
 done: list[str] = []
 failing: set[str] = set()
@@ -158,6 +159,18 @@ async def test_dead_letter_holds_its_key_without_reaching_the_handler(harness: J
     assert (await runtime.runs.cancel_many(state="dead_lettered")).done == 1
     await harness.advance(1)
     assert done == ["B"]
+
+
+@pytest.mark.slow
+async def test_poison_run_holds_its_key(make_runtime: MakeRuntime, every_url: str) -> None:
+    async with make_runtime(strict, store=every_url).client() as client:
+        run = await strict.dispatch("A")
+        lost = {"state": "running", "attempt": 5, "started_attempt": 5, "lost_attempts": 4, "claimed_by": "gone"}
+        async with client.store.engine.begin() as tx:
+            await tx.execute(update(runs).where(runs.c.id == run.id).values(**lost, claimed_at=runs.c.inserted_at))
+    async with make_runtime(plain, store=every_url) as rescuer:
+        assert (await rescuer.runs.wait(run.id, timeout=60)).reason == "poison"
+        assert await rescuer.store.limits.holders(1) == {run.id: "account=7"}
 
 
 def test_unknown_dead_letter_policy_is_rejected() -> None:

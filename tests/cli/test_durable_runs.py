@@ -153,12 +153,13 @@ def test_cancel_lets_a_run_compensate_unless_forced(cli: Cli, run_id: str, monke
 def test_purge_keeps_half_finished_runs_without_the_flag(cli: Cli, run_id: str) -> None:
     status, _, errors = cli("queues", "purge", "orders", "--yes")
     assert (status, "has 1 half-finished durable run." in errors) == (0, True)
-    assert [run["id"] for run in cli.json("runs", "list")["runs"]] == [run_id]
-    assert cli.json("queues", "purge", "orders", "--yes", "--include-half-finished")["done"] == 1
+    assert "another run still needs" in errors
+    assert [run["parent"] for run in cli.json("runs", "list")["runs"]] == [run_id, None]
+    assert cli.json("queues", "purge", "orders", "--yes", "--include-half-finished")["done"] == 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("answer", "remaining"), [("n", 1), ("y", 0)])
+@pytest.mark.parametrize(("answer", "remaining"), [("n", 2), ("y", 0)])
 @pytest.mark.usefixtures("run_id")
 def test_purge_asks_about_half_finished_runs(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, answer: str, remaining: int

@@ -250,8 +250,12 @@ async def test_deadline_is_measured_from_the_dispatch(sqlite_url: str) -> None:
 
     job = define(handler, deadline=100)
     async with JobHarness(job, store=sqlite_url) as harness:
-        handles = [await job.options(delay=delay).dispatch() for delay in (90, 110)]
-        await harness.advance(120)
+        handles = [await job.options(delay=delay).dispatch() for delay in (80, 90)]
+        await harness.advance(85)
+        await harness.runtime.queues.pause("default")
+        await harness.advance(20)
+        await harness.runtime.queues.resume("default")
+        await harness.advance(1)
         assert ([(await handle.run()).state for handle in handles], done) == (["succeeded", "canceled"], ["charge"])
 
 

@@ -413,7 +413,8 @@ async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> 
         expired = (await until("accepted", "expired", run_id=late.id))[-1]
         assert (expired.job, expired.state) == ("test:double", aj.RunState.EXPIRED)
         await runtime.runs.retry(late.id)
-        await until("accepted", "expired", "reopened", "started", "succeeded", run_id=late.id)
+        await runtime.runs.reschedule(late.id, datetime.now(UTC))
+        await until("accepted", "expired", "reopened", "rescheduled", "started", "succeeded", run_id=late.id)
 
         await runtime.queues.pause("work", reason="maintenance")
         await runtime.queues.scale("work", 2)

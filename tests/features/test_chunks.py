@@ -428,14 +428,14 @@ async def test_members_do_not_store_each_others_data(sqlite_url: str, raises: bo
     async def remind(mail: Mail) -> None: ...
 
     @aj.job("test:mail", chunk=aj.Chunk(3, wait=10), retry_delay=600)
-    async def send(mails: list[Mail], ctx: aj.JobContext) -> list[Exception | None]:
-        ctx.log.warning("Sending to %s", mails)
-        await remind.options(delay=600).dispatch(mails[1])
-        await ctx.dispatch(remind.options(delay=600), mails[1])
+    async def send(emails: list[Mail], ctx: aj.JobContext) -> list[Exception | None]:
+        ctx.log.warning("Sending to %s", emails)
+        await remind.options(delay=600).dispatch(emails[1])
+        await ctx.dispatch(remind.options(delay=600), emails[1])
         error = ConnectionError("Mailbox ada@example.com is full")
         if raises:
             raise error
-        return [error] * len(mails)
+        return [error] * len(emails)
 
     async with JobHarness(send, remind, store=sqlite_url) as harness:
         runtime = harness.runtime
@@ -452,9 +452,9 @@ async def test_healthy_member_keeps_all_of_its_retries(sqlite_url: str) -> None:
     sizes: list[int] = []
 
     @aj.job("test:mail", chunk=aj.Chunk(2, wait=1), retries=2, retry_delay=5)
-    async def send(mails: list[Mail], ctx: aj.JobContext) -> None:
-        sizes.append(len(mails))
-        if Mail(email="bad") in mails or not ctx.is_last_attempt:
+    async def send(emails: list[Mail], ctx: aj.JobContext) -> None:
+        sizes.append(len(emails))
+        if Mail(email="bad") in emails or not ctx.is_last_attempt:
             raise ConnectionError
 
     async with JobHarness(send, store=sqlite_url) as harness:

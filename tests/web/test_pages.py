@@ -340,6 +340,8 @@ async def test_single_run_can_be_changed(shop: Shop) -> None:
     assert (run.state, run.reason) == (aj.RunState.CANCELED, "a mistake")
     await shop.post(f"/runs/{waiting.id}/cancel", reason="again")  # A second tab must not cancel it twice.
     await shop.post(f"/runs/{waiting.id}/retry")
+    assert (await waiting.run()).available_at == due
+    await shop.runtime.runs.reschedule(waiting.id, datetime.now(UTC))
     assert (await waiting.result(60)).total == 5
     assert (
         "Expected the run to be canceled, dead-lettered or expired, but it has succeeded."
@@ -395,6 +397,23 @@ async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -
     assert {(await handle.run()).available_at > datetime.now(UTC) + timedelta(hours=2) for handle in waiting} == {True}
     assert "No runs are selected" in await shop.text("/runs/bulk", 422, action="delete")
     assert "Unknown action" in await shop.text("/runs/bulk", 422, action="paint", scope="all")
+
+
+@pytest.mark.slow
+async def test_held_key_is_dismissed_and_selected_runs_are_retried_in_order(shop: Shop) -> None:
+    @aj.job("shop:post", queue="ledger", limits=aj.Ordered(on_dead_letter="hold"))
+    async def post() -> None:
+        raise aj.Fail("No.")
+
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
+        ids = [(await post.dispatch()).id for _ in range(2)]
+        for run_id in ids:
+            await runtime.runs.wait(run_id, 60)
+            assert "do-cancel" in await shop.text(f"/runs/{run_id}")
+            await shop.post(f"/runs/{run_id}/cancel")
+    await wait_for_operation(shop, (await shop.post("/runs/bulk", action="retry", id=ids[::-1])).headers["location"])
+    first, second = [await shop.runtime.runs.get(run_id) for run_id in ids]
+    assert first.available_at < second.available_at
 
 
 @pytest.mark.slow

@@ -35,6 +35,9 @@ class ParentRun(Protocol):
     traceparent: str | None
     attempt: int
 
+    @property
+    def chunk(self) -> Sequence[object]: ...
+
 
 class RunningHandler(Protocol):
     """The subset of `ContextInternals` that a dispatch depends on."""

@@ -195,9 +195,9 @@ class Managing(TestCase):
             (partial(runs.send, run.id, "verdict"), "scheduled"),
             (partial(runs.reschedule_many, state="scheduled", run_at=later), "scheduled"),
             (partial(run.cancel, children=True), "canceled"),
-            (partial(runs.retry, run.id), "queued"),
+            (partial(runs.retry, run.id), "scheduled"),
             (partial(runs.cancel_many, job=approve.name), "canceled"),
-            (partial(runs.retry_many, job=approve.name), "queued"),
+            (partial(runs.retry_many, job=approve.name), "scheduled"),
         ):
             await change()
             assert not _deferred.get(), change
