@@ -13,8 +13,7 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
-from actorjobs._jobs.dispatch.signature import check_start
-from actorjobs._jobs.envelope_validation import check_payload_size, validate_envelope
+from actorjobs._jobs.envelope_validation import check_due_time, check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
@@ -116,8 +115,7 @@ class DispatchPipeline:
         """Check that the run can start in time, and return the envelope to store."""
         registry = self._services.registry
         if (envelope.delay or envelope.run_at) and envelope.job in registry.jobs:
-            now = self._services.clock.now()
-            check_start(registry.jobs[envelope.job], envelope.delay or ((envelope.run_at or now) - now).total_seconds())
+            check_due_time(envelope, registry.jobs[envelope.job], self._services.clock.now())
         return complete_envelope(envelope, registry)
 
     @property

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from datetime import datetime
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import external_publisher
+from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_options, check_version
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.retry import MAX_ATTEMPTS, Retry
@@ -60,3 +62,8 @@ def check_payload_size(envelope: Envelope, definition: Definition | None) -> Non
     """Raise `PayloadInvalid` if the payload exceeds the `max_size` of a known job."""
     if definition is not None:
         codec.encode(envelope.payload, limit=definition.max_size)
+
+
+def check_due_time(envelope: Envelope, definition: Definition, now: datetime) -> None:
+    """Raise `InvalidOption` if the run would not be due before the job's deadline."""
+    check_start(definition, envelope.delay or ((envelope.run_at or now) - now).total_seconds())
