@@ -599,6 +599,6 @@ def _matches_envelope(store: Store, run: Run, envelope: Envelope) -> bool:
     if any(after.input_fields is not None for after in envelope.after) and isinstance(requested, dict | None):
         same_payload = isinstance(stored, dict) and (requested or {}).items() <= stored.items()
     else:
-        optional = {} if job is None else job.payload.optional_fields
+        optional = dict[str, str]() if job is None else job.payload.optional_fields
         same_payload = requested == stored or omit_defaults(requested, optional) == omit_defaults(stored, optional)
     return same_payload and run.constructor_args == envelope.constructor_args

@@ -76,12 +76,13 @@ def _lock_jobs(context: StoreContext, connection: Connection, envelopes: Sequenc
     is_shared: dict[str, bool] = {}
     for envelope in envelopes:
         history = context.jobs.get(envelope.job)
-        if len(history.names) > 1 or (envelope.unique is not None and history.version > 1):
+        original, *others = history.names
+        if others or (envelope.unique is not None and history.version > 1):
             name, version = history.current
             is_current = envelope.job == name and (
                 envelope.unique is None or _key_version(context, envelope) == version
             )
-            is_shared[history.names[0]] = is_current and is_shared.get(history.names[0], True)
+            is_shared[original] = is_current and is_shared.get(original, True)
     for name, shared in sorted(is_shared.items()):
         context.dialect.lock_job(connection, context.namespace, name, shared=shared)
 
@@ -197,7 +198,7 @@ def find_held_under_aliases(context: StoreContext, connection: Connection, new: 
     for indices, column in product(groups.values(), ("idempotency_key", "unique_digest")):
         keys = {index: new[index][1][column] for index in indices if new[index][1][column]}
         if column == "unique_digest":
-            keys = {index: digest_at(digest, new[index][0].unique, now) for index, digest in keys.items()}
+            keys = {index: digest_at(digest, new[index][0].unique, now) or "" for index, digest in keys.items()}
         rows = _fetch_holders(context, connection, new[indices[0]][0], column, list(keys.values()))
         jobs = {row[column]: row["job"] for row in rows}
         held.update(
