@@ -167,6 +167,21 @@ async def test_retry_repeats_a_failure_that_an_added_step_has_followed(sqlite_ur
     assert (await releases.deploy(handler, "retry")).run.state == "succeeded"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("added", ["sleep", "wait"])
+async def test_run_in_a_fallback_does_not_skip_an_added_operation(sqlite_url: str, added: str) -> None:
+    async def notify(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("email", do, "email", aj.Fail("bounced"))
+        except aj.StepFailed:
+            await ctx.step("text", flaky, "text")
+
+    releases = Releases(sqlite_url)
+    await releases.deploy(order(body=notify), seconds=1)
+    waiting = await releases.deploy(order(first=ADDED[added], body=notify))
+    assert (waiting.run.state, done) == ("scheduled", ["charge", "email", "text", "text"])
+
+
 async def test_plain_handler_postpones_a_run_with_steps(every_url: str) -> None:
     async def plain() -> None:
         await do("plain")

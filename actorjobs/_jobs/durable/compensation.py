@@ -97,7 +97,7 @@ class Compensation:
         if self.unreached.entries or self.refusal:
             return self._conclude_unreached(entries, raised)
         is_deliberate = error is None or isinstance(error, Fail | Cancel)
-        unclear = (raised - root.setbacks) | (root.responses if is_deliberate and not raised else set())
+        unclear = (raised - root.setbacks) | (root.responses if is_deliberate and not raised else set[str]())
         repeated = set[str]() if error is None else (raised & root.setbacks if raised else root.setbacks)
         return dict.fromkeys(unclear, Role.UNCLEAR) | dict.fromkeys(repeated, Role.RAISED)
 

@@ -152,7 +152,6 @@ class Journal:
         self._was_interrupted = False
         self._passed: str | None = None
         """The last operation that was exempt from the cancellation, because a release added it."""
-        self._has_skipped_wait = False
         self._is_final = False
         """Whether a retry would only replay the handler's error, or ignore its compensation."""
         self._permanent: dict[int, BaseException] = {}
@@ -208,7 +207,6 @@ class Journal:
         self._steps.clear()
         self._repeats.clear()
         self.skipped = None
-        self._has_skipped_wait = False
         self._outer_error = sys.exception()
         self.position.reset(entry for entry in self.entries.values() if entry.role not in COMPENSATION_ROLES)
         self.compensation = Compensation(self.entries.values())
@@ -224,11 +222,13 @@ class Journal:
         if not self.gate.is_open:
             self.gate.has_interrupted |= self.position.is_dry_run or bool(self.compensation.unreached.entries)
             return True
+        if isinstance(error, ContinueAsNew):
+            error = None
+        if error is None and not (self._root.has_seen_cancel or self.compensation.refusal):
+            self.position.revoke_bypasses()
         if self.position.is_dry_run:
             self.position.finish_dry_run(error)
             return False
-        if isinstance(error, ContinueAsNew):
-            error = None
         roles = self.compensation.conclude(self.entries, self._root, error, overdue=self._is_overdue)
         await self._set_roles(
             {name: roles.get(name) for name, entry in self.entries.items() if entry.role or name in roles}
@@ -569,12 +569,15 @@ class Journal:
         self.gate.check()
         is_forward = branch.handled_error is None
         is_past = is_forward and bool(compensation.unreached.in_sequence_with(branch))
+        if is_forward and not (is_past or compensation.refusal or self.must_cancel(branch)):
+            self.position.revoke_bypasses()
         course = Course.RUN
         if self.position.is_dry_run or is_past or (is_forward and self.must_cancel(branch)):
             course = self.position.locate(name, kind, branch, self.entries.get(name), compensating=is_past)
         if course is Course.PASS:
             self._passed = name if self.must_cancel(branch) else None
-            return Course.SKIP if self._has_skipped_wait else course  # It may depend on the skipped message.
+            # The operation may depend on a message that has not arrived.
+            return Course.SKIP if StepKind.WAIT in self.position.bypassed else course
         is_astray = compensation.refusal is not None and (is_forward or not compensation.is_resumed)
         if course is Course.RUN and (is_past or (is_astray and name not in self.entries)):
             refusal = compensation.refuse(f"continue with {name!r}")
@@ -587,13 +590,13 @@ class Journal:
 
     def check_completion(self) -> None:
         """Unwind a handler that must not commit the success of its run."""
+        self.position.revoke_bypasses()
         self.position.stop_dry_run(complete=True)
         if self.compensation.unreached.entries:
             raise self.compensation.refuse("complete the run")
 
-    def skip(self, name: str, kind: str) -> Any:
+    def skip(self, name: str) -> Any:
         """Return the placeholder for the result of an operation that did not run."""
-        self._has_skipped_wait |= kind == StepKind.WAIT
 
         def on_use() -> NoReturn:
             self.position.stop_dry_run()

@@ -27,7 +27,7 @@ class Course(Enum):
 
     Attributes:
         RUN: It runs, or receives the run's cancellation.
-        PASS: It precedes the run's position, so it neither is canceled nor delays the run.
+        PASS: It precedes the run's position, so it is exempt from cancellation.
         SKIP: It does not start, and returns a placeholder.
     """
 
@@ -92,6 +92,9 @@ class Position:
         self._removed: set[str] = set()
         self._is_ahead: dict[str, bool] = {}
         self._dry_run: _DryRun | None = None
+        self._may_bypass = True
+        self.bypassed: set[str] = set()
+        """The kinds of the added operations that this call has not waited for."""
 
     @property
     def is_dry_run(self) -> bool:
@@ -105,6 +108,7 @@ class Position:
     def reset(self, entries: Iterable[Entry]) -> None:
         """Prepare for a call of the handler."""
         self._dry_run = None
+        self.bypassed.clear()
         self._unreached = UnreachedEntries(entry for entry in entries if entry.name not in self._removed)
 
     def reach(self, entry: Entry, branch: Branch) -> None:
@@ -138,6 +142,19 @@ class Position:
             raise _DryRunEnded
         branch.skipped.append(name)
         return Course.SKIP
+
+    def bypass(self, kind: str) -> bool:
+        """Return whether to leave out an added sleep or wait, which would delay a compensation."""
+        if self._may_bypass:
+            self.bypassed.add(kind)
+        return self._may_bypass
+
+    def revoke_bypasses(self) -> None:
+        """Void this call if it has left anything out, because the run continues after all."""
+        if self.bypassed and self._dry_run is None:
+            self._may_bypass = False
+            self._dry_run = _DryRun("", is_likely_ahead=False, is_complete=False)
+            self._on_dry_run()
 
     def stop_dry_run(self, *, complete: bool = False) -> None:
         """Unwind the handler if this is a dry run. `complete` means that it is about to end."""

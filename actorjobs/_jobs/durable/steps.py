@@ -598,7 +598,7 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
 def _outcome(journal: Journal, branch: Branch, step: Step, entry: Entry | None) -> Any:
     """Return the result in a final entry, or raise its `StepFailed`."""
     if entry is None:
-        return journal.skip(step.name, step.kind)
+        return journal.skip(step.name)
     if entry.state == FAILED:
         raise journal.compensation.record_failure(step.name, decode_failure(entry), branch)
     try:

@@ -51,12 +51,13 @@ async def sleep(journal: Journal, branch: Branch, name: str, until: float | date
     name = journal.claim_repeatable(name, branch)
     while journal.find(name, SLEEP, branch) is None:
         with journal.operation(name):
-            if await journal.admit(name, SLEEP, branch) is not Course.RUN:
+            course = await journal.admit(name, SLEEP, branch)
+            if course is Course.SKIP or (course is Course.PASS and journal.position.bypass(SLEEP)):
                 return
             branch.is_resuming = False
             entry = journal.draft(name, SLEEP, branch)
             due_at = entry.due_at or _resolve(journal, until)
-            if journal.must_cancel(branch):
+            if journal.must_cancel(branch) and course is Course.RUN:
                 await journal.cancel(entry._replace(due_at=due_at))
             elif not journal.scheduler.seconds_until(due_at):
                 await journal.save(entry._replace(state=DONE, seq=journal.next_seq(), due_at=due_at))
@@ -97,7 +98,7 @@ async def wait(
                 await _reject(journal, entry, reason)
         with journal.operation(name):
             if not await _complete(journal, branch, name, sources, timeout):
-                placeholder = journal.skip(name, WAIT)
+                placeholder = journal.skip(name)
                 return Received(source=placeholder, value=placeholder)
 
 
@@ -126,7 +127,7 @@ async def _complete(
     while name not in journal.entries or journal.entries[name].state == PENDING:
         course = await journal.admit(name, WAIT, branch)
         is_ahead = course is Course.PASS
-        if course is Course.SKIP or (is_ahead and is_current and not runs):  # A message may never arrive.
+        if course is Course.SKIP or (is_ahead and is_current and not runs and journal.position.bypass(WAIT)):
             return False
         branch.is_resuming &= is_ahead
         entry = journal.draft(name, WAIT, branch)

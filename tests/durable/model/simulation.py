@@ -136,6 +136,9 @@ class Simulation:
         self.keys: dict[str, str] = {}
         self.after_cancel: set[str] = set()
         """The operations that went ahead in an attempt that knew of the cancellation."""
+        self._has_bypassed = False
+        """Whether the last attempt has left out a wait that the release added."""
+        self._was_refused = False
         self._first_program = program
         self._released = released
         self._nodes = {node.name: node for node in walk(program + released)}
@@ -234,6 +237,8 @@ class Simulation:
                 await asyncio.sleep(self.rng.choice((0, 1, 30)))
                 continue
             self.owner = None
+            self._has_bypassed = StepKind.WAIT in attempt.journal.position.bypassed
+            self._was_refused = attempt.journal.compensation.refusal is not None
             result = attempt.journal.conclude(attempt.task.result())
             if isinstance(result, AttemptResult) and result.suspension is not None:
                 await self._stay_suspended(result.delay or 0, result.suspension.awaits, result.suspension.knows_cancel)
@@ -268,17 +273,31 @@ class Simulation:
             case _:
                 return "an unexpected result", result
 
+    def _is_cut_short(self, result: AttemptResult | BaseException) -> bool:
+        """Return whether a release has met a run that was canceled or compensating, and must not continue."""
+        if self.program is self._first_program:
+            return False
+        match result:
+            case AttemptResult(error=aj.ErrorInfo(name="NotDurable", message=message)):
+                return "compensate" in message
+            case AttemptResult(outcome=aj.Outcome.SUCCEEDED):
+                return self._has_bypassed and self.is_cancel_requested
+            case _:
+                return self._has_bypassed or self._was_refused
+
     def _compare(self, result: AttemptResult | BaseException) -> None:
         canceled = {name for name, entry in self.entries.items() if entry.state == CANCELED}
         reference = Reference(self.program, canceled)
         ending = self._ending(result)
         check = self.check
         check(self.is_cancel_requested or not canceled, "An operation was canceled without a request")
+        for name, times in self.effects.items():
+            check(times <= 1 + self.cut_off[name], f"The effect of {name} happened {times} times")
+        if self._is_cut_short(result):
+            return
         check(ending == reference.ending, f"Expected {reference.ending}, got {ending}")
         for name in reference.effects:
             check(self.effects[name], f"The effect of {name} is missing")
-        for name, times in self.effects.items():
-            check(times <= 1 + self.cut_off[name], f"The effect of {name} happened {times} times")
         for name in reference.children.union(self.children):
             check(len(self.children[name]) == 1, f"{name} dispatched {len(self.children[name])} runs")
         if self.program is self._first_program and Interruption.RELEASE not in self.plan.values():
@@ -364,7 +383,7 @@ class _Attempt:
             value = await self.journal.run(lambda: interpret(program, _Operations(self)))
         except BaseException as error:
             return error
-        return AttemptResult(outcome=aj.Outcome.SUCCEEDED, value=orjson.dumps(value).decode())
+        return AttemptResult(outcome=aj.Outcome.SUCCEEDED, value=orjson.dumps(value, default=repr).decode())
 
     def notify(self, signal: Signal) -> None:
         self._signals.add(signal)
