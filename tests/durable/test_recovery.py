@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 import actorjobs as aj
+from actorjobs._store.context import delete_runs
 from actorjobs.testing.harness import JobHarness
 from tests.durable.effects import DAY, ONCE, Declined, define, do, do_slowly, done, flaky, hang, run_to_completion
 
@@ -168,7 +169,8 @@ async def test_parent_of_a_deleted_child_is_retried_from_its_dispatch(harness: J
     runs = harness.runtime.runs
     run = await perform(harness, parent.dispatch(), "charge")
     [child] = await runs.list(job=saga.name)
-    await runs.delete(child.id)
+    async with harness.runtime.store.engine.begin() as connection:  # Unlike an erasure, `runs.delete` spares it.
+        await connection.run_sync(delete_runs, [child.id])
     with pytest.raises(aj.RunStateConflict, match="from the step that dispatched it"):
         await runs.retry(run.id)
     await perform(harness, runs.retry(run.id, from_step="order"))
