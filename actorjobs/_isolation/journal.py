@@ -104,6 +104,9 @@ class PipeJournal:
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         raise InvalidOption("record_step_in() is not supported in a child process. Remove isolation= from the job.")
 
+    async def reload(self, entry: Entry) -> Entry:
+        return entry  # A child process cannot use `save_in`.
+
     async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
         return bool(await self._request("set_roles", roles=roles))
 

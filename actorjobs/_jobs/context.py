@@ -33,6 +33,7 @@ from actorjobs._jobs.dispatch.routing import RunningHandler, effect_scope, runni
 from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
+from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import (
     CancelReason,
@@ -300,10 +301,13 @@ class JobContext(DispatchMixin, Generic[C]):
                 replace the previous checkpoint and are not merged with it.
 
         Raises:
+            InvalidOption: The caller has uncommitted writes in a SQLAlchemy session, or is
+                inside Django's `atomic()`. The run is not retried.
             PayloadInvalid: The state is too large or cannot be stored as JSON.
             StoreUnavailable: The attempt was canceled during an outage, or another
                 transaction keeps the run locked.
         """
+        require_commit()
         stored, text = checkpoint_codec(self._max_size).encode(state)
         if self._has_stream:
             await self._backend.seal_stream(self._stream_source(), digest_checkpoint(text))
@@ -381,6 +385,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def checkpoint_sync(self, **state: Any) -> None:
         """Save a checkpoint from a `def` handler. See `checkpoint`."""
+        require_commit()  # Only this thread sees its atomic block.
         self._on_loop(lambda: self.checkpoint(**state))
 
     @overload

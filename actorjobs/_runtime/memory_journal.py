@@ -69,6 +69,9 @@ class MemoryJournal:
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         return await self.save(entry)
 
+    async def reload(self, entry: Entry) -> Entry:
+        return self.entries.get(entry.name, entry)
+
     async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
         self.entries |= {name: self.entries[name]._replace(role=role) for name, role in roles.items()}
         return True

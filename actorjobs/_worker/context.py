@@ -25,6 +25,7 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_
 from actorjobs._jobs.durable.journal import JournalOptions, build_redactor, group_by_hidden_fields
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
+from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import POISON_THRESHOLD, is_new_checkpoint
@@ -72,6 +73,7 @@ class ContextBuilder:
         self._journal_writer = journal_writer
         self._keep_logs = keep_logs
         self._loop = asyncio.get_running_loop()
+        track_sessions()
         if keep_logs is not None and keep_logs.all_loggers:
             install_capture()
 
@@ -217,6 +219,7 @@ class StoreBackend:
     save_update: Callable[[ProgressUpdate], Awaitable[bool]]
     journal_writer: JournalWriter
     stream: StreamWriter | None = None
+    has_updated_run: bool = False
 
     def open_stream(self) -> StreamWriter:
         if self.stream is None:
@@ -251,13 +254,23 @@ class StoreBackend:
                 "The runs of a chunk complete together. Call ctx.complete_in(tx, results) with a result or an "
                 "exception for each run."
             )
-        await complete_attempts(self.services.store, self.definition, [self.attempt], tx, [result])
+        try:
+            await complete_attempts(self.services.store, self.definition, [self.attempt], tx, [result])
+        except TransactionRolledBack as error:
+            if not self.has_updated_run:
+                raise
+            raise TransactionRolledBack(
+                "The database rolled back your whole transaction after a conflict. ctx.progress() and ctx.checkpoint() "
+                "update the run on another connection, so they conflict with complete_in() inside a REPEATABLE READ or "
+                "SERIALIZABLE transaction. Call them before the transaction begins, or use READ COMMITTED."
+            ) from error
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)
 
     async def _try_save(self, update: ProgressUpdate) -> StoreUnavailable | None:
         """Save an update. Return the error of an outage, which must not fail the attempt."""
+        self.has_updated_run = True
         try:
             is_owned = await self.save_update(update)
         except (LockTimeout, StorePermissionDenied):

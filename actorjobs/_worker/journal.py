@@ -47,6 +47,7 @@ class JournalWriter:
         self.saves = GroupCommit[tuple[Fence, Entry], bool]("steps", partial(self._persist, journal.save))
         self.waits = GroupCommit[tuple[Fence, Wait], WaitResult | None]("waits", partial(self._persist, journal.wait))
         self.loads = GroupCommit[str, Snapshot]("journal loads", partial(self._persist, journal.load))
+        self.reloads = GroupCommit[tuple[Fence, Entry], Entry]("step reloads", partial(self._persist, journal.reload))
         self.roles = GroupCommit[tuple[Fence, Mapping[str, str | None]], bool](
             "step roles", partial(self._persist, journal.set_roles)
         )
@@ -59,7 +60,7 @@ class JournalWriter:
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
         writer.register(
-            self.saves, self.waits, self.loads, self.roles, self.lookups, self.polls, self.messages, self.streams
+            self.saves, self.waits, self.loads, self.reloads, self.roles, self.lookups, self.polls, self.messages, self.streams
         )
 
     async def _persist(
@@ -134,19 +135,16 @@ class StoredJournal:
 
     async def load(self) -> Snapshot:
         snapshot = await self._track(self._writer.loads.put(self._fence.run_id))
-        await self._check_progress(*snapshot.entries)  # A reload confirms a step from `save_in`.
         if self._initial is None and self._attempt.claim.lost_attempts:
             self._initial = {entry.name: entry for entry in snapshot.entries}
         return snapshot
 
-    async def _check_progress(self, *stored: Entry) -> None:
-        if self._initial is None:
-            return
-        for entry in stored:
-            if "completed" not in self._attempt.advanced:  # Unlike a checkpoint, a completed operation is final.
-                source = "completed" if entry.state == StepState.DONE else f"step {entry.name}"
-                is_new = _has_advanced(entry, self._initial.get(entry.name))
-                await self._track(record_progress(self._services.store, self._attempt, source, is_new=is_new))
+    async def _check_progress(self, entry: Entry) -> None:
+        # Unlike a checkpoint, a completed operation is final.
+        if self._initial is not None and "completed" not in self._attempt.advanced:
+            source = "completed" if entry.state == StepState.DONE else f"step {entry.name}"
+            is_new = _has_advanced(entry, self._initial.get(entry.name))
+            await self._track(record_progress(self._services.store, self._attempt, source, is_new=is_new))
 
     async def save(self, entry: Entry) -> bool:
         if entry.name in self._expiring:  # The try's timeout is being recorded, so its own outcome is void.
@@ -161,6 +159,11 @@ class StoredJournal:
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         return await self._services.store.journal.save_in(self._fence, entry, tx)
+
+    async def reload(self, entry: Entry) -> Entry:
+        stored = await self._track(self._writer.reloads.put((self._fence, entry)))
+        await self._check_progress(stored)
+        return stored
 
     async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
         # After `complete_in`, the attempt has succeeded and no longer owns the run.

@@ -449,22 +449,25 @@ async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: s
             assert not await store.journal.save_in(second.fence, entry, tx)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
-async def test_step_can_catch_its_own_rollback(every_url: str) -> None:
-    async def handler(ctx: aj.DurableContext) -> None:
-        async def book() -> str:
-            with suppress(Declined):
-                async with current_runtime().store.engine.begin() as tx:
-                    await ctx.record_step_in(tx, "booked")
-                    await do("book", Declined())
-            return "declined"
+@pytest.mark.parametrize("ending", ["rollback", "savepoint rollback", "close"])
+async def test_record_step_in_without_a_commit_fails_the_try(every_url: str, ending: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> int:
+        async def book() -> int:
+            async with current_runtime().store.engine.connect() as tx:
+                transaction = await (tx.begin_nested() if ending == "savepoint rollback" else tx.begin())
+                await ctx.record_step_in(tx, ctx.step_failures)
+                if ctx.step_failures:
+                    await tx.commit()
+                elif ending != "close":
+                    await transaction.rollback()
+                    await tx.commit()
+            return ctx.step_failures
 
-        done.append(await ctx.step("book", book))
-        await ctx.sleep("pause", DAY)
+        return await ctx.step("book", book)
 
-    await run_to_completion(every_url, handler)
-    assert done == ["book", "declined", "declined"]
+    finished = await run_to_completion(every_url, handler)
+    assert (finished.run.result, finished.error.name) == (1, "TransactionRolledBack")
 
 
 @pytest.mark.slow

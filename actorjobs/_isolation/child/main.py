@@ -43,6 +43,7 @@ from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
+from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
 from actorjobs._model.run import CancelReason
@@ -252,6 +253,7 @@ class Child:
         return reason
 
     def _build_context(self, definition: Definition, message: Message, requests: Requests) -> JobContext[Any]:
+        track_sessions()
         return build_context(
             message,
             definition,

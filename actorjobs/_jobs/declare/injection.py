@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 from actorjobs._jobs.context import ContextInternals, running_context
 from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolve
 from actorjobs._jobs.dispatch.routing import require_step
+from actorjobs._jobs.sessions import track_sessions, watch_injected
 from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import run_in_new_loop, unwrap_result
 from actorjobs.errors import InvalidOption, describe
@@ -169,7 +170,8 @@ async def _call_in_scope(supply: Supply, call: Callable[..., Awaitable[Any]]) ->
 
     async def call_and_capture(**values: Any) -> None:
         try:
-            result = await call(**values)
+            with watch_injected(values.values()):
+                result = await call(**values)
             if (ctx := running_context()) is not None:
                 ctx.check_canceled()  # A thread outlives its timeout, and must not commit afterward.
         except BaseException as error:
@@ -177,6 +179,7 @@ async def _call_in_scope(supply: Supply, call: Callable[..., Awaitable[Any]]) ->
             raise
         results.append(result)
 
+    track_sessions()
     try:
         await supply(call_and_capture)
     except Exception as error:

@@ -43,6 +43,10 @@ class JournalBackend(Protocol):
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool: ...
 
+    async def reload(self, entry: Entry) -> Entry:
+        """Return the outcome that `save_in` has committed for an entry, or else the entry."""
+        ...
+
     async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
         """Change the roles of recorded entries, by name."""
         ...

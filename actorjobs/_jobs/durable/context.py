@@ -375,7 +375,8 @@ class DurableContext(JobContext[C]):
         """Record the running step's result inside your own transaction.
 
         Your changes and the step's entry commit together, so the changes take effect
-        exactly once. Commit before the step returns.
+        exactly once. Commit before the step returns. Otherwise, the try fails with
+        `TransactionRolledBack`.
 
         Args:
             tx: A session or connection to the store's database.

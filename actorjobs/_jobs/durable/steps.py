@@ -24,6 +24,7 @@ from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVIC
 from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
+from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY, Entry, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
@@ -54,6 +55,7 @@ from actorjobs.errors import (
     RunCanceled,
     RunStateConflict,
     Snooze,
+    TransactionRolledBack,
     UnexpectedCancellation,
     UnknownJob,
     UnknownQueue,
@@ -175,6 +177,7 @@ class StepTry:
 
     async def checkpoint(self, state: dict[str, Any]) -> None:
         self.check_running("checkpoint()")
+        require_commit()
         stored, text = checkpoint_codec(ContextInternals(self.journal.ctx).max_size).encode(state)
         await self.seal_stream(text)
         self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
@@ -523,19 +526,22 @@ async def _record(current: StepTry) -> Failure | None:
         return await _record_error(current, error)
     if current.has_open_transaction or has_open_transaction(current.connections, in_thread=False):
         gate.reject(f"A database transaction is open at the end of step {name!r}. {OPEN_TRANSACTION_ADVICE}")
-    try:
-        entry = current.success(value)
-    except ResultInvalid as invalid:
-        entry = None
-        if not await _is_committed(current):
+    if current.recorded is None:
+        try:
+            entry = current.success(value)
+        except ResultInvalid as invalid:
             gate.reject(
                 f"Step {name!r} completed, but its result cannot be stored: {invalid} "
                 "Return a JSON value, or annotate the function with a return type that Pydantic can serialize."
             )
-    # The result from `record_step_in` takes precedence, unless its transaction was rolled back.
-    if entry is not None and (current.recorded in (None, entry) or not await _is_committed(current)):
         await current.seal_stream()
         await journal.save(entry)
+    elif not await _is_committed(current):
+        rollback = TransactionRolledBack(
+            f"Step {name!r} called record_step_in(), but its transaction was not committed, so its changes were lost. "
+            "Commit before the step returns, or in the teardown of the session's provider."
+        )
+        return await _record_error(current, rollback)
     journal.outcomes.add(DONE)
     return None
 
@@ -545,10 +551,10 @@ async def _is_committed(current: StepTry) -> bool:
     if current.recorded is None:
         return False
     journal = current.journal
-    stored = (entry for entry in (await journal.call(journal.backend.load())).entries if entry.state == DONE)
-    if not any(entry.name == current.step.name for entry in stored):
+    stored = await journal.call(journal.backend.reload(current.entry))
+    if stored.state != DONE:
         return False
-    journal.remember(current.recorded)
+    journal.remember(stored)
     return True
 
 

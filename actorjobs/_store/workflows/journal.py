@@ -64,6 +64,7 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
 
 _ENTRIES = select(steps.c.run_id, *map(_loaded_column, Entry._fields)).where(among(steps.c.run_id))
 _FINAL_ENTRIES = _ENTRIES.where(steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING)
+_OWN_FINAL_ENTRIES = _FINAL_ENTRIES.where(steps.c.attempt == bindparam("attempt"))
 _CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
 _LAST_WRITER = select(func.max(steps.c.attempt)).where(steps.c.run_id == runs.c.id).correlate(runs).scalar_subquery()
 _WAS_INTERRUPTED = exists().where(
@@ -102,6 +103,15 @@ class JournalStore(Repository):
                 if row.state == WAITING_FOR_RUN:
                     unchanged[row.run_id].setdefault(row.name, []).append(row.source)
         return [Snapshot(entries[run_id], unchanged[run_id], *statuses.get(run_id, ())) for run_id in run_ids]
+
+    @reads
+    def reload(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> Sequence[Entry]:
+        """Return the outcome that each attempt has committed for an entry, or else the entry."""
+        entries: list[Entry] = []
+        for fence, entry in items:
+            parameters = {"ids": [fence.run_id], "names": [entry.name], "attempt": fence.attempt}
+            entries += self._read_entries(connection, _OWN_FINAL_ENTRIES, parameters)[fence.run_id] or [entry]
+        return entries
 
     @reads
     def exist(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from anyio.from_thread import start_blocking_portal
+from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
 import actorjobs as aj
@@ -80,6 +81,12 @@ class WithTestingHelpers(TestCase):
     def test_atomic_block_around_a_step_is_refused(self) -> None:
         with pytest.raises(aj.NotDurable, match="transaction"):
             atomic_around_step(fake_context())
+
+    def test_checkpoint_in_an_atomic_block_is_refused(self) -> None:
+        ctx = fake_context()
+        ctx.checkpoint_sync(page=1)
+        with transaction.atomic(), pytest.raises(aj.InvalidOption, match="Commit first"):
+            ctx.checkpoint_sync(page=2)
 
     def test_atomic_block_in_a_step_works(self) -> None:
         with RecordingDispatcher() as dispatched:
