@@ -5,6 +5,7 @@ A journal maps names to outcomes. docs/jobs/durable-steps.md has the rules.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -71,6 +72,7 @@ class Role(StrEnum):
         ABANDONED: The step belongs to a compensation that the handler did not complete,
             and that a retry would not complete either.
         RAISED: The entry's failure or timeout ended the handler, so a retry repeats it.
+        REJECTED: The step's result ended the handler, as an agent's invalid output does.
         UNCLEAR: The handler ended after steps that may or may not have compensated.
     """
 
@@ -79,6 +81,7 @@ class Role(StrEnum):
     COMPENSATED = "compensated"
     ABANDONED = "abandoned"
     RAISED = "raised"
+    REJECTED = "rejected"
     UNCLEAR = "unclear"
 
 
@@ -407,4 +410,10 @@ def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
         is_raised = entry.state != StepState.DONE
         advice += " If nothing was undone, retry the run from that step." if is_raised else ""
         return Recovery(advice, can_retry=not is_raised, can_replay=False)
+    if entry := last.get(Role.REJECTED):
+        advice = (
+            f"A retry would only replay the rejected result of step {entry.name!r}. "
+            f"`runs retry --from-step {shlex.quote(entry.name)}` repeats that step and the steps after it."
+        )
+        return Recovery(advice, can_retry=False)
     return Recovery()

@@ -60,7 +60,15 @@ class JournalWriter:
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
         writer.register(
-            self.saves, self.waits, self.loads, self.reloads, self.roles, self.lookups, self.polls, self.messages, self.streams
+            self.saves,
+            self.waits,
+            self.loads,
+            self.reloads,
+            self.roles,
+            self.lookups,
+            self.polls,
+            self.messages,
+            self.streams,
         )
 
     async def _persist(

@@ -2,27 +2,48 @@
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field, is_dataclass, replace
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from inspect import CORO_CREATED, getcoroutinestate, iscoroutine
 from typing import Any, TypeVar, cast
 
 from pydantic import BaseModel, JsonValue
-from pydantic_ai import AgentRunResult, FallbackExceptionGroup, ModelAPIError, RunContext, durable_exec
-from pydantic_ai.capabilities import WrapRunHandler
+from pydantic_ai import (
+    AgentRunResult,
+    DeferredToolRequests,
+    DeferredToolResults,
+    FallbackExceptionGroup,
+    ModelAPIError,
+    RunContext,
+    UnexpectedModelBehavior,
+    durable_exec,
+)
+from pydantic_ai.capabilities import (
+    CapabilityOrdering,
+    HandleDeferredToolCalls,
+    WrapOutputProcessHandler,
+    WrapRunHandler,
+)
+from pydantic_ai.output import OutputContext
 
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.context import BranchGroup, DurableContext, get_journal
-from actorjobs._jobs.durable.libraries import borrow_branch, find_branch_context, number_use, run_branch_sync
+from actorjobs._jobs.durable.libraries import borrow_branch, find_branch_context, number_use, qualify, run_branch_sync
 from actorjobs._jobs.durable.steps import StepTry
 from actorjobs._jobs.payloads import no_repr_fields
+from actorjobs._model.journal import StepState
 from actorjobs.errors import ContextMissing, Fail, InvalidOption, RetryLater, RunCanceled, StepFailed, describe
+from actorjobs.integrations._agents.decisions import Review, find_review_wait
+from actorjobs.integrations._agents.deps import snapshot_deps
+from actorjobs.integrations._agents.outputs import find_output_codec, list_outputs, record_output, replay_output
 
 __all__ = ["Durability", "run_sync"]
 
@@ -30,6 +51,8 @@ _T = TypeVar("_T")
 
 _MAX_NAME_LENGTH = 120  # The rest of a step's name is left for `ctx.scope`.
 _MAX_RETRY_AFTER_SECONDS = 3600
+_TOOL_STEP = re.compile(r"tool\.(\d+):")
+_LEGACY_STEP = re.compile(r"model\.request[._]|(function_toolset|dynamic_toolset|mcp_server)__.*\.call_tool")
 
 
 class Durability(durable_exec.BaseDurabilityCapability[Any]):
@@ -73,7 +96,7 @@ class Durability(durable_exec.BaseDurabilityCapability[Any]):
     def get_durable_operation_backend(self) -> durable_exec.DurableOperationBackend[None]:
         """Return the backend that runs operations as steps."""
         config = durable_exec.RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
-        return _Backend(agent_name=self.name, default_model_id=self.default_model_id, config=config)
+        return _Backend(self.name, config)
 
     def get_default_run_id(self) -> str | None:
         """Return an ID for the agent run that is the same in every attempt."""
@@ -93,7 +116,9 @@ class Durability(durable_exec.BaseDurabilityCapability[Any]):
         if job is None:
             return await super().wrap_run(ctx, handler=handler)
         async with borrow_branch(job, self.name) as group:
-            token = _agent_run.set(_AgentRun(job, group))
+            run = _AgentRun(job, group, ctx.deps, find_review_wait(ctx))
+            run.load(self.name)
+            token = _agent_run.set(run)
             try:
                 with durable_exec.replay_scope():
                     return await super().wrap_run(ctx, handler=handler)
@@ -106,8 +131,41 @@ class Durability(durable_exec.BaseDurabilityCapability[Any]):
             raise cast("StepFailed", error.__cause__) from None
         job = find_branch_context()
         if job is not None and (durable_exec.is_non_retryable(error) or isinstance(error, FallbackExceptionGroup)):
-            get_journal(job).forbid_retry(error)  # Unlike `Fail`, this lets the handler catch the error by its class.
+            run = _agent_run.get()
+            step = run.retry_step if run is not None and isinstance(error, UnexpectedModelBehavior) else None
+            get_journal(job).forbid_retry(error, step)  # Unlike `Fail`, this lets the handler catch it by its class.
         raise error
+
+    async def wrap_output_process(
+        self, ctx: RunContext[Any], *, output_context: OutputContext, output: Any, handler: WrapOutputProcessHandler
+    ) -> Any:
+        """Run an output function as a step."""
+        job = find_branch_context()
+        if job is None or not output_context.has_function or ctx.partial_output:
+            return await handler(output)
+        returns = find_output_codec(ctx, output_context.function_name)
+        call = partial(record_output, partial(handler, output), returns)
+        label = "text" if output_context.tool_call is None else output_context.tool_call.tool_call_id
+        name = f"{self.name}__output.{_count_requests()}:{label}"
+        outcome = await _perform(name, lambda job, name: job.step(name, _call_tool, call))
+        return replay_output(outcome, returns, get_journal(job).gate)
+
+    def get_ordering(self) -> CapabilityOrdering:
+        """Return an ordering that follows the handlers of deferred tool calls."""
+        ordering = super().get_ordering()
+        return replace(ordering, wrapped_by=(*ordering.wrapped_by, HandleDeferredToolCalls))
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Wait for the decisions that a handler has asked for."""
+        run = _agent_run.get()
+        if run is None or run.review is None:
+            return None
+        review = run.review
+        run.review = None
+        once = DeferredToolRequests in list_outputs(ctx)  # Such an agent returns the undecided calls.
+        return await _perform(f"{self.name}__review", lambda job, _: review.collect(job, requests, once=once))
 
     def external_event_waiter(self) -> durable_exec.ExternalEventWaiter:
         """Return the waiter that suspends the run until it receives a message."""
@@ -168,14 +226,49 @@ def run_sync(work: Coroutine[Any, Any, _T], /) -> _T:
 class _AgentRun:
     ctx: DurableContext[Any]
     group: BranchGroup
+    deps: object
+    review_wait: str | None
     uses: Counter[str] = field(default_factory=Counter[str])
     running: set[str] = field(default_factory=set[str])
     cancellation: RunCanceled | None = None
     has_new_response: bool = False
     """Whether this attempt has called the model, so that no later call can be recorded yet."""
+    requests: int = 0
+    review: Review | None = None
+    retry_step: str | None = None
+    """The latest model request, or the tool call that has rejected its response."""
+    unreached: defaultdict[int, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The recorded tool calls that the agent has yet to replay, by request number."""
+
+    def load(self, agent: str) -> None:
+        """Find the agent's recorded tool calls, and reject names that it would not replay."""
+        journal = get_journal(self.ctx)
+        prefix = qualify(self.ctx, f"{agent}__")
+        for name in (name for name in journal.entries if name.startswith(prefix)):
+            if _LEGACY_STEP.match(name, len(prefix)):
+                journal.gate.reject(
+                    f"Step {name!r} was named by an earlier version of actorjobs, so the agent would repeat it. "
+                    "Finish the run with that version, or replay it if its tool calls are safe to repeat."
+                )
+            if (match := _TOOL_STEP.match(name, len(prefix))) and journal.entries[name].state == StepState.DONE:
+                self.unreached[int(match[1])].add(name)
+
+    def start_request(self) -> None:
+        """Count a model request, unless its history would omit a recorded tool call."""
+        if skipped := self.unreached[self.requests]:
+            get_journal(self.ctx).gate.reject(
+                f"The agent has skipped the recorded tool call {min(skipped)!r}, so the model could repeat it. "
+                "Restore the tool's name and parameters, and retry the run."
+            )
+        self.requests += 1
 
 
 _agent_run: ContextVar[_AgentRun | None] = ContextVar("actorjobs_agent_run", default=None)
+
+
+def _count_requests() -> int:
+    run = _agent_run.get()
+    return 0 if run is None else run.requests
 
 
 async def _perform(name: str, operation: Callable[[DurableContext[Any], str], Awaitable[_T]]) -> _T:
@@ -211,12 +304,12 @@ async def _perform(name: str, operation: Callable[[DurableContext[Any], str], Aw
 
 
 def _check_replay(name: str) -> None:
-    """Reject a recorded result or approval that belongs to another model response."""
+    """Reject a recorded approval that belongs to another model response."""
     run = _agent_run.get()
     if run is not None and run.has_new_response:
         get_journal(run.ctx).gate.reject(
             f"{name!r} was recorded for an earlier model response, but the model has been called again, probably "
-            "because a deploy renamed its step. Restore the agent's configuration before you retry the run."
+            "because a deploy added a request. Restore the agent's configuration before you retry the run."
         )
 
 
@@ -250,6 +343,23 @@ class _ModelFailed(ModelAPIError):
 
 
 class _Backend(durable_exec.JournalCallableOperationBackend[None]):
+    def __init__(self, agent: str, config: durable_exec.DurableOperationConfig[None]) -> None:
+        super().__init__(agent_name=agent, config=config)
+        self._agent = agent
+
+    def _name_step(self, operation_id: durable_exec.DurableOperationId, default: str) -> str:
+        """Return a name that survives a change of model or toolset."""
+        names: dict[type, str] = {
+            durable_exec.ModelRequestId: "model.request",
+            durable_exec.ModelCancelSuspendedResponseId: "model.cancel_suspended_response",
+            durable_exec.ModelCompactMessagesId: "model.compact_messages",
+            durable_exec.ModelCountTokensId: "model.count_tokens",
+            durable_exec.ToolsetCallToolId: f"tool.{_count_requests()}",
+            durable_exec.ToolsetValidateToolArgumentsId: f"validate_args.{_count_requests()}",
+        }
+        # Toolsets list their tools concurrently, so those steps keep the toolset's ID. They have no effects.
+        return f"{self._agent}__{names[type(operation_id)]}" if type(operation_id) in names else default
+
     def bind(
         self, operation: durable_exec.DurableOperation[Any, Any, Any]
     ) -> durable_exec.BoundDurableOperation[Any, Any, Any]:
@@ -277,6 +387,9 @@ class _Backend(durable_exec.JournalCallableOperationBackend[None]):
     ) -> object:
         if isinstance(effect_scope.get(), StepTry):  # The enclosing step records the result.
             return await body()
+        run = _agent_run.get()
+        is_request = isinstance(operation_id, durable_exec.ModelRequestId)
+        is_tool = isinstance(operation_id, durable_exec.ToolsetCallToolId)
         has_executed = False
 
         def call() -> Awaitable[object]:
@@ -284,20 +397,43 @@ class _Backend(durable_exec.JournalCallableOperationBackend[None]):
             has_executed = True
             return body()
 
+        async def run_step(ctx: DurableContext[Any], name: str) -> Any:
+            result = await ctx.step(name, _call_tool if is_tool else _classify_errors, call)
+            if run is not None:
+                run.unreached[run.requests].discard(qualify(ctx, name))
+                run.has_new_response |= is_request and has_executed
+                if is_request or (is_tool and result.get("kind") == "model_retry"):
+                    run.retry_step = qualify(ctx, name)
+            return result
+
+        if run is not None and is_request:
+            run.start_request()
+        labels = (self._name_step(operation_id, name), *cache_key)
         try:
-            name = ":".join(str(label) for label in (name, *cache_key) if label)
-            result = await _perform(name, lambda ctx, name: ctx.step(name, _classify_errors, call))
+            return await _perform(":".join(str(label) for label in labels if label), run_step)
         except StepFailed as error:
             if isinstance(operation_id, durable_exec.ModelRequestId) and error.matches(ModelAPIError):
                 raise _ModelFailed(operation_id.model_name, str(error)) from error
             raise
         finally:
             durable_exec.record_durable_unit(executed=has_executed)
-        if isinstance(operation_id, durable_exec.ModelRequestId) and (run := _agent_run.get()):
-            run.has_new_response |= has_executed
-        elif isinstance(operation_id, durable_exec.ToolsetCallToolId) and not has_executed:
-            _check_replay(name)
-        return result
+
+
+async def _call_tool(body: Callable[[], Awaitable[object]]) -> Any:
+    """Call a tool or an output function, and reject any change to `deps`."""
+    run = _agent_run.get()
+    deps = None if run is None else run.deps
+    before = snapshot_deps(deps)
+    try:
+        return await _classify_errors(body)
+    finally:
+        if snapshot_deps(deps) != before:
+            current = cast("StepTry", effect_scope.get())
+            current.journal.gate.reject(
+                f"The agent's deps changed during step {current.step.name!r}, and the change would be lost when the "
+                "run resumes. Return the data from the tool, or store it in a database. Keep a cache or other shared "
+                "state in an attribute whose name starts with an underscore."
+            )
 
 
 async def _classify_errors(body: Callable[..., Awaitable[object]], *args: object) -> Any:
@@ -321,6 +457,9 @@ class _Waiter(durable_exec.ExternalEventWaiter):
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
+        run = _agent_run.get()
+        is_review = run is not None and name == run.review_wait
+
         async def ask_and_wait(ctx: DurableContext[Any], name: str) -> Any:
             journal = get_journal(ctx)
             if journal.options.definition is not None and journal.options.definition.messages:
@@ -336,6 +475,9 @@ class _Waiter(durable_exec.ExternalEventWaiter):
             answer = await ctx.step(f"{name}.ask", _classify_errors, ask, f"{ctx.run_id}/{message}")
             if answer is not None:
                 return answer
+            if run is not None and is_review:
+                run.review = Review(name, message, timeout)
+                return {}
             received = await ctx.wait_any(name, message, timeout=timeout)
             if received is None:
                 raise durable_exec.ExternalEventError(f"The wait timed out after {timeout}.")

@@ -154,8 +154,8 @@ class Journal:
         """The last operation that was exempt from the cancellation, because a release added it."""
         self._is_final = False
         """Whether a retry would only replay the handler's error, or ignore its compensation."""
-        self._permanent: dict[int, BaseException] = {}
-        """The errors that were passed to `forbid_retry`, by ID."""
+        self._permanent: dict[int, tuple[BaseException, str | None]] = {}
+        """The arguments of `forbid_retry`, by the ID of the error."""
         self._outer_error: BaseException | None = None
         """The error that the code around the event loop is handling, if any."""
         self._failure: BaseException | None = None
@@ -230,10 +230,12 @@ class Journal:
             self.position.finish_dry_run(error)
             return False
         roles = self.compensation.conclude(self.entries, self._root, error, overdue=self._is_overdue)
+        permanent = [self._permanent[key] for key in self.compensation.trace(error) & self._permanent.keys()]
+        assigned = {step: Role.REJECTED for _, step in permanent if step is not None} | roles
         await self._set_roles(
-            {name: roles.get(name) for name, entry in self.entries.items() if entry.role or name in roles}
+            {name: assigned.get(name) for name, entry in self.entries.items() if entry.role or name in assigned}
         )
-        self._is_final = bool(roles) or not self.compensation.trace(error).isdisjoint(self._permanent)
+        self._is_final = bool(roles or permanent)
         if self.compensation.refusal is not None and Role.STALLED not in roles.values():
             self.gate.fail(self.compensation.refusal)
         elif self._passed is not None and not (roles or self._root.has_seen_cancel) and self.position.is_short:
@@ -357,9 +359,12 @@ class Journal:
             case _:
                 return raised
 
-    def forbid_retry(self, error: BaseException) -> None:
-        """Dead-letter the run if the handler does not catch this error."""
-        self._permanent[id(error)] = error
+    def forbid_retry(self, error: BaseException, step: str | None = None) -> None:
+        """Dead-letter the run if the handler does not catch this error.
+
+        If the result of `step` caused the error, an operator has to retry from a step.
+        """
+        self._permanent[id(error)] = error, step
 
     def _continue_as_new(self, request: ContinueAsNew) -> AttemptResult:
         definition = self.options.definition

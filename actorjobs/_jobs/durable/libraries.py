@@ -59,7 +59,12 @@ def run_branch_sync(ctx: DurableContext[Any], name: str, work: Awaitable[T]) -> 
     return on_loop(journal, lambda: group.run(work))
 
 
+def qualify(ctx: DurableContext[Any], name: str, operation: str = "") -> str:
+    """Return the name of an operation's journal entry in this scope."""
+    return ctx._qualify(name, operation)  # pyright: ignore[reportPrivateUsage]
+
+
 def number_use(ctx: DurableContext[Any], name: str) -> str:
     """Return the name of an operation's next use in this scope, as for a repeated sleep."""
-    qualified = ctx._qualify(name)  # pyright: ignore[reportPrivateUsage]
+    qualified = qualify(ctx, name)
     return name + get_journal(ctx).claim_repeatable(qualified, cast("Branch", effect_scope.get()))[len(qualified) :]

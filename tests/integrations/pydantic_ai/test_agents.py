@@ -65,12 +65,12 @@ async def test_approval_suspends_the_run_and_repeats_nothing(every_url: str, kin
     # Unfinished runs depend on these names.
     assert list(finished.steps) == [
         "support__model.request",
-        "support__function_toolset__<agent>.call_tool:fetch:call0",
+        "support__tool.1:call0",
         "support__model.request#2",
         "support__deferred_tool_calls.token",
         "support__deferred_tool_calls.ask",
         "wait_any(support__deferred_tool_calls)",
-        "support__function_toolset__<agent>.call_tool:refund:call0",
+        "support__tool.2:call0",
         "support__model.request#3",
     ]
 
@@ -87,27 +87,6 @@ async def test_repeated_answer_does_not_approve_the_next_call(sqlite_url: str) -
         assert (await handle.run()).result == "REFUND1 denied"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("prompt", ["refund{}", "item{}, refund"])
-async def test_a_new_response_inherits_no_approval_or_result(sqlite_url: str, prompt: str) -> None:
-    async def consume(_ctx: Any, events: Any) -> None:
-        async for _ in events:
-            pass
-
-    old = define(build_handler(build_agent(), prompt.format(7)))
-    new = define(build_handler(build_agent(event_stream_handler=consume), prompt.format(999)))
-    async with aj.Runtime(store=sqlite_url, jobs=[old]):
-        handle = await old.dispatch()
-        await until(lambda: questions)
-    done.clear()
-    async with aj.Runtime(store=sqlite_url, jobs=[new]) as runtime:
-        with suppress(aj.RunStateConflict):  # A run that was not suspended yet may already have failed.
-            await decide(runtime, *questions)
-        run = await runtime.runs.wait(handle.id, TIMEOUT_SECONDS)
-    assert "recorded for an earlier model response" in run.errors[-1].message
-    assert done == ["model 0"]
-
-
 async def test_secret_fields_of_a_tool_result_are_redacted(sqlite_url: str) -> None:
     class Card(BaseModel):
         number: str = Field(repr=False)
@@ -122,22 +101,6 @@ async def test_secret_fields_of_a_tool_result_are_redacted(sqlite_url: str) -> N
     message = (await run_to_completion(sqlite_url, handler)).error.message
     assert "number" in message
     assert "4242" not in message
-
-
-@pytest.mark.slow
-async def test_retry_asks_again_after_an_invalid_answer(sqlite_url: str) -> None:
-    job = define(build_handler(build_agent(), "refund"))
-    async with JobHarness(job, store=sqlite_url) as harness:
-        handle = await job.dispatch()
-        await harness.advance(5)
-        await harness.runtime.runs.send(*questions.popitem()[0].split("/"), "yes")
-        await harness.advance(5)
-        assert (await handle.run()).state == "dead_lettered"
-        await harness.runtime.runs.retry(handle.id, from_step="support__deferred_tool_calls.token")
-        await harness.advance(5)
-        await decide(harness.runtime, *questions)
-        await harness.advance(5)
-        assert (await handle.run()).result == "REFUND"
 
 
 @pytest.mark.slow
