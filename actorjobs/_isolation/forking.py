@@ -11,6 +11,7 @@ import fcntl
 import gc
 import logging
 import os
+import random
 import signal
 import stat
 import threading
@@ -19,6 +20,7 @@ import warnings
 import weakref
 from collections.abc import Collection
 from contextlib import suppress
+from types import ModuleType
 from typing import Any, Final
 
 from actorjobs._isolation.process_state import flush_files
@@ -38,7 +40,8 @@ def find_fork_hazard(*, ignore: Collection[int] = ()) -> str | None:
 
     Threads do not survive a fork, so their locks would never be released. Connections
     and event loops would be shared by all processes. A GPU driver such as CUDA is
-    unusable in a fork of the process that initialized it.
+    unusable in a fork of the process that initialized it. A random generator would
+    produce the same numbers in every fork.
 
     Args:
         ignore: File descriptors that the caller closes after forking.
@@ -54,8 +57,40 @@ def find_fork_hazard(*, ignore: Collection[int] = ()) -> str | None:
     for fd in targets:
         if fd not in ignore and (resource := _describe_unsafe_descriptor(fd, targets)):
             return f"importing the application opens {resource}"
+    if generator := _find_numpy_generator() or _find_global_generator():
+        return f"importing the application creates a random generator ({generator})"
     if threads := _count_unsafe_threads():
         return f"importing the application starts threads ({threads} native)"
+    return None
+
+
+def _find_numpy_generator() -> str | None:
+    """Return the type of a generator that the OS has seeded, other than the global one."""
+    module = sys.modules.get("numpy.random")
+    if module is None or not hasattr(module, "get_bit_generator"):
+        return None
+    for value in gc.get_objects():
+        if module.BitGenerator in type(value).__mro__ and value is not module.get_bit_generator():
+            entropy = getattr(getattr(value, "seed_seq", None), "entropy", None)
+            # The OS provides 128 bits. A shorter seed is explicit, so spawned processes would share it too.
+            if isinstance(entropy, int) and entropy.bit_length() > 64:
+                return f"numpy.random.{type(value).__name__}"
+    return None
+
+
+def _find_global_generator() -> str | None:
+    """Return the name of a `random.Random` in the globals of the application's modules.
+
+    Libraries are exempt, because many have a generator that they reseed after a fork.
+    """
+    exempt = {"actorjobs", *sys.stdlib_module_names}
+    for name, module in list(sys.modules.items()):
+        if type(module) is ModuleType and name.partition(".")[0] not in exempt:
+            variables = vars(module)
+            if "-packages/" not in str(variables.get("__file__")):
+                for variable, value in variables.items():
+                    if type(value) is random.Random:
+                        return f"{name}.{variable}"
     return None
 
 

@@ -14,7 +14,7 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from inspect import Parameter, Signature
 from typing import Any, cast
@@ -29,7 +29,7 @@ except ModuleNotFoundError as missing:
     raise ImportError("The FastAPI integration requires FastAPI. Install actorjobs[fastapi].") from missing
 
 from actorjobs._jobs.context import running_context
-from actorjobs._jobs.declare.injection import Supply
+from actorjobs._jobs.declare.injection import REQUEST_PARAMETERS, Supply
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs.errors import Fail, InvalidOption
@@ -160,10 +160,18 @@ class Dependencies:
                     missing = ", ".join(" ".join(map(str, detail["loc"])) for detail in error.errors())
                     raise Fail(
                         f"A dependency needs values from an HTTP request ({missing}), but a run has no request. "
-                        "Use a provider that reads the payload, `current_tenant()`, or `current_context()` instead."
+                        "Use a provider that reads `current_tenant()` or `current_context()` instead."
                     ) from None
 
+        vars(supply)[REQUEST_PARAMETERS] = set(_find_request_parameters(cast("Any", route).dependant))
         return supply
+
+
+def _find_request_parameters(dependant: Any) -> Iterator[str]:
+    for field in (*dependant.query_params, *dependant.body_params):
+        yield from (field.name, field.alias)
+    for dependency in dependant.dependencies:
+        yield from _find_request_parameters(dependency)
 
 
 def _build_scope(app: FastAPI) -> dict[str, Any]:

@@ -91,6 +91,22 @@ async def test_injected_parameters_cannot_be_dispatched() -> None:
         await plain.dispatch(1, resource="forged")
 
 
+def test_provider_parameter_with_the_name_of_a_payload_field_is_refused() -> None:
+    def get_shard(number: int = 0) -> int:
+        return number
+
+    def get_bucket(shard: int = Depends(get_shard)) -> int:
+        return shard
+
+    def with_parameter(number: int, bucket: int = Depends(get_bucket)) -> None: ...
+
+    def with_field(order: Order, shard: int = Depends(get_shard)) -> None: ...
+
+    for handler in (with_parameter, with_field):
+        with pytest.raises(aj.InvalidOption, match="both take 'number'"):
+            inject(handler)
+
+
 async def test_direct_call_injects_only_what_is_missing() -> None:
     job: Any = with_model
     sync_job: Any = in_thread

@@ -426,3 +426,21 @@ async def test_fork_of_the_worker_does_not_keep_children_alive(app: App) -> None
         await exited(server, child, sleeper)
     finally:
         os.kill(app.pids("forks")[0], signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_random_generators_of_the_application_are_fork_hazards() -> None:
+    code = """
+import random, numpy.random
+from actorjobs._isolation.forking import find_fork_hazard
+seeded = numpy.random.default_rng(7)
+print(find_fork_hazard())
+plain = random.Random()
+print(find_fork_hazard())
+nested = [numpy.random.default_rng()]
+print(find_fork_hazard())
+"""
+    seeded, plain, nested = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
+    assert seeded == "None"
+    assert "__main__.plain" in plain
+    assert "numpy.random.PCG64" in nested

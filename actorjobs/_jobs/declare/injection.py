@@ -27,6 +27,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 Supply: TypeAlias = Callable[[Callable[..., Awaitable[None]]], Awaitable[object]]
 """An async function `supply(call)` that opens a scope and awaits `call(**values)` in it."""
 
+REQUEST_PARAMETERS = "__actorjobs_request_parameters__"
+"""An attribute of a `Supply`, with the names that its providers would read from a request."""
+
 _Outcome: TypeAlias = tuple[Any, BaseException | None]
 
 
@@ -78,7 +81,8 @@ def inject(injector: Injector) -> Callable[[F], F]:
 
     Returns:
         A decorator for an `async def` or `def` function. It raises `InvalidOption` if the
-        injector provides none of the parameters. A caller can still pass injected
+        injector provides none of the parameters, or if a FastAPI provider has a request
+        parameter with the name of a payload field. A caller can still pass injected
         arguments itself. If it passes all of them, no scope is opened.
 
     Raises:
@@ -125,7 +129,7 @@ class _Injection:
         self._function = function
         self._signature = get_signature(function)
         parameters = self._signature.parameters.values()
-        resolved = (_resolve_annotation(parameter, function, local_names) for parameter in parameters)
+        resolved = [_resolve_annotation(parameter, function, local_names) for parameter in parameters]
         injected = list(filter(injector.provides, resolved))
         if not injected:
             raise InvalidOption(
@@ -136,6 +140,17 @@ class _Injection:
         self._supply = injector.prepare(injected)
         remaining = [parameter for parameter in parameters if parameter.name not in self._names]
         self.public_signature = self._signature.replace(parameters=remaining)
+        self._check_name_clashes([parameter for parameter in resolved if parameter.name not in self._names])
+
+    def _check_name_clashes(self, parameters: Sequence[Parameter]) -> None:
+        names = {parameter.name for parameter in parameters}
+        names.update(*(getattr(parameter.annotation, "model_fields", ()) for parameter in parameters))
+        if clashes := names.intersection(getattr(self._supply, REQUEST_PARAMETERS, ())):
+            raise InvalidOption(
+                f"{self._function.__name__}() and one of its providers both take {min(clashes)!r}, but a run has no "
+                "request, so the provider would not receive the value. Call the provider from the function, or "
+                "rename one of the two if they are unrelated."
+            )
 
     def bind(self, args: Sequence[Any], kwargs: dict[str, Any]) -> tuple[Callable[..., Any], Supply | None]:
         """Return a function of the injected values, and their source if any are missing."""
