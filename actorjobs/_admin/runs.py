@@ -1213,7 +1213,8 @@ class Runs:
         Args:
             run_id: The ID of the run.
             after: The ID of the last entry received, as an integer or as the text of a
-                `Last-Event-ID` header. `None` reads from the start.
+                `Last-Event-ID` header. `None` reads from the start, and omits resets
+                and retracted values if the run has finished. 0 reads every entry.
 
         Returns:
             An async iterator of the stored entries, then of each new entry. It ends when

@@ -290,10 +290,10 @@ def join_fields(values: Iterable[Any]) -> dict[str, str]:
     return {path: "".join(parts) for path, parts in strings.items() if len(parts) > 1}
 
 
-def parse_after(after: object) -> int:
-    """Return the entry ID in an `after` argument, or 0 for the start of the stream."""
+def parse_after(after: object) -> int | None:
+    """Return the entry ID in an `after` argument, or `None` for a new reader."""
     if after is None or after == "":
-        return 0
+        return None
     if isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 19:
         return int(after)
     if type(after) is int and after >= 0:

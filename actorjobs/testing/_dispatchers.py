@@ -33,7 +33,7 @@ from actorjobs._model.run import (
     new_id,
     progress_report,
 )
-from actorjobs._model.streams import StreamEntry, parse_after
+from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
@@ -243,7 +243,9 @@ class BaseDispatcher(DispatchMixin):
             RunNotFound: The run was not dispatched through this dispatcher.
         """
         await self.get(run_id)
-        for entry in self._streams.get(run_id, [])[parse_after(after) :]:
+        entries = self._streams.get(run_id, [])
+        start = parse_after(after)
+        for entry in without_retracted(entries) if start is None else entries[start:]:
             yield entry
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:

@@ -44,6 +44,6 @@ async def say(ctx: aj.JobContext, values: list[Any]) -> None:
         await ctx.write_stream(value)
 
 
-async def read(run: aj.RunHandle[Any], after: int | str | None = None) -> str:
+async def read(run: aj.RunHandle[Any], after: int | str | None = 0) -> str:
     """Return the concatenated values, with `<` for a reset."""
     return "".join(["<" if entry.is_reset else str(entry.value) async for entry in run.read_stream(after=after)])

@@ -135,3 +135,10 @@ async def test_retention_deletes_the_stream(make_runtime: MakeRuntime) -> None:
         assert await read(await say.dispatch(["a"])) == "a"
         await clock.advance(40 * 86400)
         assert await stored(runtime) == []
+
+
+async def test_reader_of_a_finished_run_receives_no_retracted_values(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(plain):
+        run = await plain.dispatch(["abc!", "axc"])
+        await run.result()
+        assert [await read(run, after) for after in (None, 0, 2)] == ["axc", "abc<xc", "c<xc"]

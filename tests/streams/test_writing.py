@@ -126,7 +126,7 @@ async def test_new_generation_appends(make_runtime: MakeRuntime) -> None:
 
 
 async def read_shown(run: aj.RunHandle[Any]) -> list[Any]:
-    return [entry.value for entry in apply_resets([entry async for entry in run.read_stream()])]
+    return [entry.value for entry in apply_resets([entry async for entry in run.read_stream(after=0)])]
 
 
 @pytest.mark.slow

@@ -246,10 +246,12 @@ class RunHandle(Generic[R_co]):
         """Read the values that the handler passes to `ctx.write_stream`.
 
         Unlike `result`, this method does not follow a replay, which has its own stream.
+        Each link of a chain also has its own, and the chain's handle reads the last.
 
         Args:
             after: The ID of the last entry received, as an integer or as the text of a
-                `Last-Event-ID` header. `None` reads from the start.
+                `Last-Event-ID` header. `None` reads from the start, and omits resets
+                and retracted values if the run has finished. 0 reads every entry.
 
         Returns:
             An async iterator of the stored entries, then of each new entry. It ends when

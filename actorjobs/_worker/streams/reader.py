@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
-from actorjobs._model.streams import Segment, StreamEntry
+from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store import Store
 from actorjobs._store.workflows.streams import StreamPage
 from actorjobs._worker.results import Results
@@ -40,14 +40,32 @@ class StreamReader:
         self._get_run = get_run
         self._check_dependencies = check_dependencies
 
-    async def read(self, run_id: str, after: int) -> AsyncIterator[StreamEntry]:
+    async def read(self, run_id: str, after: int | None) -> AsyncIterator[StreamEntry]:
         """Yield the entries after an ID until the run has finished."""
         run = await self._get_run(run_id)
+        is_late = after is None and run.state in TERMINAL
+        after = after or 0
+        if is_late:
+            stored = await self._read_stored(run_id)
+            for entry in without_retracted(stored):
+                yield entry
+            after = stored[-1].id if stored else 0
         while segments := await self._wait_for_segments(run, after):
             for segment in segments:
                 for entry in segment.entries(after):
                     yield entry
                 after = segment.last_id
+
+    async def _read_stored(self, run_id: str) -> list[StreamEntry]:
+        """Return the entries so far, or as many as can be read before an outage."""
+        entries: list[StreamEntry] = []
+        after = 0
+        with suppress(StoreUnavailable):
+            while after < (page := await self._poll((run_id, after))).last_id:
+                for segment in page.segments:
+                    entries += segment.entries(after)
+                    after = segment.last_id
+        return entries
 
     async def _wait_for_segments(self, run: Run, after: int) -> Sequence[Segment]:
         """Return the next segments, or none if the stream has ended."""

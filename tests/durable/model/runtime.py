@@ -188,7 +188,7 @@ class Trial:
         assert not reference.canceled_again, self
         assert self._effects.keys() == reference.effects, self
         assert all(times <= 1 + (name in cut_off) for name, times in self._effects.items()), (self, self._effects)
-        shown = apply_resets([entry async for entry in runtime.runs.read_stream(run_id)])
+        shown = apply_resets([entry async for entry in runtime.runs.read_stream(run_id, after=0)])
         streamed = {step: [entry.value for entry in shown if entry.step == step] for step in self._streamed}
         assert streamed == self._streamed, self
         runs = await runtime.runs.list(job=child.name, limit=1000)

@@ -237,7 +237,7 @@ async def test_retried_request_resets_its_part_of_the_stream(sqlite_url: str, ki
     async with JobHarness(job, store=sqlite_url) as harness:
         handle = await job.dispatch()
         await harness.advance(60)
-        entries = [entry.is_reset or entry.value async for entry in harness.runtime.runs.read_stream(handle.id)]
+        entries = [entry.is_reset or entry.value async for entry in handle.read_stream(after=0)]
     assert entries == ["wrong", True, "right"]
 
 
