@@ -154,6 +154,14 @@ class IdempotencyConflict(ActorJobsError):
         self.run_id = run_id
 
 
+class WorkerIncompatible(RunStateConflict):
+    """The work needs another release's code, so workers postpone it. Not public."""
+
+
+class NewerKeyHolder(IdempotencyConflict, WorkerIncompatible):
+    """An idempotency key belongs to a run that is too new to compare. Not public."""
+
+
 class DuplicateRun(ActorJobsError):
     """A dispatch of a unique job was rejected because a duplicate exists.
 

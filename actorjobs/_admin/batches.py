@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
 
 from actorjobs._admin.audit import AuditWriter, suppress_entries
+from actorjobs._admin.bulk import Plan
 from actorjobs._admin.filters import check_strings
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
@@ -37,10 +38,9 @@ from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
-from actorjobs._store.workflows.batches import callback_batch_ids
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.results import Results
-from actorjobs.errors import DuplicateRun, InvalidOption, PayloadInvalid, PolicyDenied, RunNotFound, RunStateConflict
+from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 EVENT_POLL_SECONDS: Final = 0.2
 
@@ -107,6 +107,8 @@ class Batches:
         handler = running_context() if key is None else None
         signature = ""
         if handler is not None:
+            for kind, group in callbacks.items():
+                callbacks[kind] = [await self._restore_version(handler, name, envelope) for envelope in group]
             calls = sorted(
                 (kind, *_identify_callback(self._store, envelope))
                 for kind, group in callbacks.items()
@@ -134,6 +136,25 @@ class Batches:
         yield batch
         await self._seal(batch.id)
 
+    async def _restore_version(self, handler: JobContext[Any], name: str, callback: Envelope) -> Envelope:
+        """Return a callback as an earlier attempt declared it, because it identifies the batch.
+
+        Raises:
+            WorkerIncompatible: An earlier attempt has declared a newer version.
+        """
+        job = self._store.cipher.jobs.get(callback.job)
+        if job is None or (handler.attempt == 1 and job.version == 1):
+            return callback
+        for earlier in await self._store.batches.list_other_versions(handler.run_id, name, callback):
+            if earlier.version > job.version:
+                raise WorkerIncompatible(
+                    f"An earlier attempt created batch {name!r} with version {earlier.version} of {job.name}, "
+                    f"but this code has version {job.version}. Deploy the newer release, or cancel the run."
+                )
+            if has_same_arguments(job, earlier, callback):
+                return callback.model_copy(update=earlier.model_dump(include={"version", "payload", "unique"}))
+        return callback
+
     async def _open(
         self, new_batch_id: str, name: str, outer: Batch | None, *, tenant: str | None, key: str | None
     ) -> str:
@@ -160,7 +181,9 @@ class Batches:
         # The attempt that created the interrupted batch did not complete its round.
         if created_at:
             attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
-        return [attempt.ended_at for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.ended_at]
+        # A snooze with an error is a postponement by the worker, which ends no round.
+        snoozes = (attempt for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.error is None)
+        return [attempt.ended_at for attempt in snoozes if attempt.ended_at]
 
     def _skip_to(self, batch: Batch) -> MatchPrior:
         """Return a function that finds the runs that earlier attempts added to a batch."""
@@ -380,19 +403,22 @@ class Batches:
         await self._guard.batch("retry", info.tenant)
         check_strings(reason=reason, by=by)
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
-        async with self._runs._hold_batch(batch_id):
-            await self._store.dependencies.resume(batch_id)
+        async with AsyncExitStack() as holds:
+            run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))
+            plan = Plan(where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids)
             with suppress_entries():
-                for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
-                    await self.retry(child_id, reason=reason, by=by)
-                for group_id in (batch_id, *callback_batch_ids(batch_id)):
-                    await self._runs.retry_many(batch=group_id, reason=reason, by=by)
-                for run_id in await self._store.batches.list_adopted_runs(batch_id):
-                    # Skip a run that has not failed, was deleted, has lost its unique
-                    # key, or is denied by the policy.
-                    with suppress(RunStateConflict, RunNotFound, DuplicateRun, PolicyDenied):
-                        await self._runs.retry(run_id, reason=reason, by=by)
+                await self._runs._retry_planned(plan, reason, by)
         return await self.get(batch_id)
+
+    async def _resume(self, batch_id: str, holds: AsyncExitStack) -> list[str]:
+        """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""
+        await holds.enter_async_context(self._runs._hold_batch(batch_id))
+        await self._store.dependencies.resume(batch_id)
+        nested: list[str] = []
+        for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
+            await self._guard.batch("retry", (await self.get(child_id)).tenant)
+            nested += await self._resume(child_id, holds)
+        return [*nested, batch_id]
 
 
 def _build_callback_envelopes(kind: str, callbacks: Callback | Sequence[Callback]) -> Sequence[Envelope]:

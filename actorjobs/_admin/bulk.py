@@ -95,6 +95,8 @@ class Plan:
     on_progress: OnProgress | None = None
     apply_in_order: BulkAction | None = None
     """The action for runs with an `Ordered` key, which then go first, sorted by position."""
+    run_ids: Sequence[str] | None = None
+    """The only runs to process, in this order. Of `where`, only the states then apply."""
     revisits_skipped: bool = False
     """Whether to try skipped runs again at the end, because a later group may free them."""
 
@@ -254,7 +256,7 @@ class Bulk:
             if plan.on_progress is not None:
                 plan.on_progress(tally.matched, max(total, tally.matched))
 
-        ordered = await self._list_ordered(plan)
+        ordered = await self._list_ordered(plan) if plan.run_ids is None else plan.run_ids
         size = _group_size(plan, 0)
         for start in range(0, len(ordered), size):
             group_started = self._clock.monotonic()
@@ -263,7 +265,7 @@ class Bulk:
                 await self._throttle(plan, tally.matched, started, group_started)
         processed = set(ordered)
         cursor = None
-        while tally.matched != plan.limit:
+        while plan.run_ids is None and tally.matched != plan.limit:
             group_started = self._clock.monotonic()
             page = await self._store.runs.list(
                 plan.where,

@@ -15,7 +15,7 @@ from typing import Any
 from typing_extensions import Unpack
 
 from actorjobs._admin.audit import AuditWriter
-from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, build_plan, exclude_replayed
+from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Plan, build_plan, exclude_replayed
 from actorjobs._admin.diagnostics.explain import (
     Explanation,
     describe_last_error,
@@ -713,7 +713,9 @@ class Runs:
         """
         check_strings(reason=reason, by=by)
         plan = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
+        return await self._retry_planned(plan, reason, by)
 
+    async def _retry_planned(self, plan: Plan, reason: str | None, by: str | None) -> BulkResult:
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             results = await self._store.runs.reopen_many([run.id for run in group], reason, by)
             for run in results:

@@ -17,13 +17,13 @@ from typing import Any, TypeVar
 import orjson
 
 from actorjobs import _codec as codec
-from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
+from actorjobs._codec.encryption import check_decrypted
 from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.attempt import RunningAttempt, Slot
-from actorjobs._engine.extensions import ContextFactory, Runner, WorkerIncompatible
+from actorjobs._engine.extensions import ContextFactory, Runner
 from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.invoke import InProcessRunner
-from actorjobs._engine.outcome import RetryBudget, classify, failed
+from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
@@ -40,6 +40,7 @@ from actorjobs.errors import (
     RestartActor,
     StoreUnavailable,
     UnknownJob,
+    WorkerIncompatible,
 )
 from actorjobs.telemetry._tracing.tracer import AttemptSpan, Tracer
 
@@ -114,7 +115,11 @@ class Executor:
         attempt = await self.begin(claim, slot, RunningAttempt)
         try:
             definition, runner = await self.prepare(attempt)
-            work = runner.run(attempt, definition)
+            try:
+                work = runner.run(attempt, definition)
+            except PayloadInvalid:
+                await self._fit_arguments(attempt, definition)
+                work = runner.run(attempt, definition)
             self.register(attempt)
             result = await attempt.call(work, self.variables.copy())
             if isinstance(result, BaseException):
@@ -153,10 +158,19 @@ class Executor:
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
         definition = self._services.registry.jobs[claim.job]
         runner = self.select_runner(definition, attempt.slot)
+        if runner.is_isolated:  # The child process validates the arguments, but has no store.
+            await self._fit_arguments(attempt, definition)
         attempt.configure(definition, isolated=runner.is_isolated, on_lease_loss=self.on_lease_loss)
         attempt.threads.is_exclusive = self._is_exclusive(claim)
         attempt.ctx = await self._new_context(attempt, definition)
         return definition, runner
+
+    async def _fit_arguments(self, attempt: RunningAttempt, definition: Definition) -> None:
+        claim = attempt.claim
+        payload, constructor_args = await self._services.store.jobs.fit_arguments(
+            definition, claim.version, claim.payload, claim.constructor_args
+        )
+        attempt.claim = replace(claim, payload=payload, constructor_args=constructor_args)
 
     def register(self, attempt: RunningAttempt) -> None:
         """Add the attempt to `running`, where cancellation can reach it."""
@@ -266,9 +280,9 @@ def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
     if isinstance(error, EncryptionKeyMissing | WorkerIncompatible):  # During a deploy, another worker may succeed.
         logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
-        return replace(failed(error), outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY)
+        return postponed(error)
     if isinstance(error, StoreUnavailable):  # The context could not be loaded.
-        return replace(failed(error), outcome=Outcome.SNOOZED, delay=RETRY_DELAY)
+        return postponed(error, RETRY_DELAY)
     if not isinstance(error, UnknownJob | PayloadInvalid):
         # An internal error or a corrupt row. Fail the run: releasing it would retry forever.
         logger.error("Failed to perform run %s (%s)", claim.run_id, claim.job, exc_info=error)

@@ -77,7 +77,3 @@ class Runner(Protocol):
             PayloadInvalid: The payload does not match this version of the job.
         """
         ...
-
-
-class WorkerIncompatible(Exception):
-    """An error from a `ContextFactory` that postpones the run for another worker."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from actorjobs._codec import clear_frames, truncate_error
+from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
@@ -28,6 +29,7 @@ from actorjobs.errors import (
     RetryLater,
     Snooze,
     UnexpectedCancellation,
+    WorkerIncompatible,
 )
 
 CallResult: TypeAlias = AttemptResult | BaseException
@@ -75,6 +77,11 @@ def failed(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptRe
     return AttemptResult(outcome=outcome, permanent=True, error=truncate_error(error))
 
 
+def postponed(error: BaseException, delay: float = MISSING_KEY_DELAY) -> AttemptResult:
+    """Return the result that records an error without counting a failure."""
+    return AttemptResult(outcome=Outcome.SNOOZED, delay=delay, error=truncate_error(error))
+
+
 def classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
     """Return an attempt's result, given its error and any cancellation reason.
 
@@ -114,6 +121,8 @@ def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBu
             return _classify_canceled(reason, error, budget)
         case RestartActor() if budget.may_restart_actor:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=truncate_error(error))
+        case WorkerIncompatible() if budget.retry.attempts > 1:  # Otherwise, the handler may be unsafe to repeat.
+            return postponed(error)
         case RetryLater():
             is_exhausted = exceeds_max_elapsed(budget.retry, budget.elapsed, error.delay)
             return AttemptResult(
@@ -149,4 +158,4 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
 def _unwrap_flow_control(error: BaseException) -> BaseException:
     """Unwrap a flow control exception that is alone in an exception group."""
     inner = sole_error(error)
-    return inner if isinstance(inner, FlowControl | RestartActor) else error
+    return inner if isinstance(inner, FlowControl | RestartActor | WorkerIncompatible) else error

@@ -33,6 +33,7 @@ _CONTEXT_FIELDS = (
     "tenant",
     "traceparent",
     "_idempotency_key",
+    "_original_job",
     "_has_stream",
 )
 

@@ -198,6 +198,7 @@ class JobContext(DispatchMixin, Generic[C]):
     """The run's latest checkpoint, as JSON text."""
     _actor: Actor | None = None
     """The custom `Actor` that performs this run, if the queue has an actor class."""
+    _original_job: str | None = None
     _max_size: int = codec.LIMITS.checkpoint
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
@@ -475,6 +476,11 @@ class ContextInternals:
     def idempotency_key(self) -> str:
         """The run's idempotency key, without the name of a durable step."""
         return self.context._idempotency_key
+
+    @property
+    def original_job(self) -> str:
+        """The job's name before any rename, from which a durable handler derives keys."""
+        return self.context._original_job or self.context.job
 
     @property
     def max_size(self) -> int:

@@ -11,7 +11,9 @@ from dataclasses import dataclass, field, replace
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.limits import field_names
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.partitions import limit_key
+from actorjobs._jobs.versions.parameters import merge_defaults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +28,10 @@ class JobHistory:
             greater for jobs that did so later.
         limit_names: The limits of `version` that are named after payload fields.
         renamed_limits: The original name of each limit whose field was renamed.
+        origins: The original name for each name that a rename has introduced. Unlike
+            `names[0]`, it stays the same if two jobs are merged.
+        defaults: The digest of the default of each optional parameter that any process
+            has had, by "version:name". It is "" if processes disagree.
     """
 
     names: tuple[str, ...]
@@ -34,6 +40,11 @@ class JobHistory:
     release: int = 0
     limit_names: tuple[str, ...] = ()
     renamed_limits: Mapping[str, str] = field(default_factory=dict[str, str])
+    origins: Mapping[str, str] = field(default_factory=dict[str, str])
+    defaults: Mapping[str, str] = field(default_factory=dict[str, str])
+
+    def origin(self, name: str) -> str:
+        return self.origins.get(name, name)
 
 
 def initial_history(name: str) -> JobHistory:
@@ -42,18 +53,20 @@ def initial_history(name: str) -> JobHistory:
 
 
 def find_changes(
-    stored: Mapping[str, JobHistory], jobs: Mapping[str, Definition], *, worker: bool
+    stored: Mapping[str, JobHistory], jobs: Mapping[str, Definition], queues: Mapping[str, Queue], *, worker: bool
 ) -> dict[str, JobHistory]:
     """Return the histories that a process with these jobs has to save, by job name."""
     release = max((history.release for history in stored.values()), default=0) + 1
     changes: dict[str, JobHistory] = {}
     for job in dict.fromkeys(jobs.values()):
         history = _merge_names(stored, jobs, job)
+        history = replace(history, defaults=merge_defaults(history.defaults, job))
+        limits = _list_limit_names(job, queues.get(job.queue))
         if job.version > history.version:
-            renamed = {**history.renamed_limits, **_find_renamed_limits(history, job, stored.values())}
+            renamed = {**history.renamed_limits, **_find_renamed_limits(history, job, limits, stored.values())}
             history = replace(history, version=job.version, release=release, renamed_limits=renamed)
         if job.version == history.version:
-            history = replace(history, limit_names=_list_limit_names(job))
+            history = replace(history, limit_names=tuple(name for name in limits if _has_fields(job, name)))
         if worker:
             history = replace(history, current=(job.name, job.version))
         if job.name in stored or job.limits or job.chunk or history != initial_history(job.name):
@@ -67,20 +80,33 @@ def _merge_names(stored: Mapping[str, JobHistory], jobs: Mapping[str, Definition
     if not known:
         return JobHistory(names=declared, current=(job.name, job.version))
     names = dict.fromkeys([*(name for history in known for name in history.names), *declared])
-    # A former name may since have been given to another job.
-    return replace(known[0], names=tuple(name for name in names if jobs.get(name, job).name == job.name))
+    first = known[0].origin(known[0].names[0])
+    origins = {name: stored[name].origin(name) if name in stored else first for name in names}
+    return replace(
+        known[0],
+        # A former name may since have been given to another job.
+        names=tuple(name for name in names if jobs.get(name, job).name == job.name),
+        origins={name: origin for name, origin in origins.items() if name != origin},
+    )
 
 
-def _list_limit_names(job: Definition) -> tuple[str, ...]:
-    names = (limit.key for limit in job.limits if limit.key and limit.key == "/".join(field_names(limit.by)))
+def _list_limit_names(job: Definition, queue: Queue | None) -> tuple[str, ...]:
+    limits = (*job.limits, *(queue.limits if queue else ()))
+    names = (limit.key for limit in limits if limit.key and limit.key == "/".join(field_names(limit.by)))
     return tuple(dict.fromkeys(names))
 
 
-def _find_renamed_limits(history: JobHistory, job: Definition, stored: Collection[JobHistory]) -> dict[str, str]:
+def _has_fields(job: Definition, limit_name: str) -> bool:
+    return job.payload.fields is None or {"tenant", *job.payload.fields}.issuperset(limit_name.split("/"))
+
+
+def _find_renamed_limits(
+    history: JobHistory, job: Definition, limits: Collection[str], stored: Collection[JobHistory]
+) -> dict[str, str]:
     """Pair the limits whose fields have disappeared with the new limits, in order."""
     fields = {"tenant", *(job.payload.fields or ())}
-    removed = [name for name in history.limit_names if not fields.issuperset(name.split("/"))]
-    added = [name for name in _list_limit_names(job) if name not in history.limit_names]
+    removed = [name for name in history.limit_names if name not in limits and not fields.issuperset(name.split("/"))]
+    added = [name for name in limits if name not in history.limit_names and _has_fields(job, name)]
     if len(removed) != len(added):
         return {}
     # A limit that other jobs already use has its own state, which this job joins.

@@ -24,7 +24,6 @@ from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
-from actorjobs._codec import encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import (
@@ -39,7 +38,7 @@ from actorjobs._jobs.options.limits import (
     rule_from_json,
 )
 from actorjobs._jobs.options.queue import Queue
-from actorjobs._jobs.versions.payloads import convert_payload
+from actorjobs._jobs.versions.payloads import convert_payload, decode_known
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 
@@ -520,7 +519,7 @@ class Partitions:
         name = getattr(by, "__name__", "by")
         has_returned = False
         try:
-            value = by(self._jobs[run.job].decode_payload(encode(run.payload), version=run.version))
+            value = by(decode_known(self._jobs[run.job], run.payload, run.version))
             has_returned = True
             return value if value is None else _format_value(value)
         except Exception as error:  # User code can raise anything, and its message could expose the payload.

@@ -227,6 +227,11 @@ class ParametersPayload:
         nested = (pair for name, param in parameters.items() for pair in _find_defaults(param.annotation, f"{name}."))
         return _digest_defaults([*self._defaults.items(), *nested])
 
+    @cached_property
+    def optional_parameters(self) -> Mapping[str, str]:
+        """The digest of each optional parameter's default, or "" if it has no digest."""
+        return dict.fromkeys(self._defaults, "") | _digest_defaults(self._defaults.items())
+
     def is_dict(self, name: str) -> bool:
         """Return `True` if the parameter is annotated as any `dict` or `Mapping`."""
         kind = resolve_alias(self._signature.parameters[name].annotation)

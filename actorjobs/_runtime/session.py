@@ -331,7 +331,7 @@ class RuntimeSession(Client):
         )
 
     async def _register_jobs(self, *, worker: bool) -> None:
-        self._registry.use_original_keys(await self.store.jobs.register(worker=worker))
+        self._registry.use_original_keys(await self.store.jobs.register(self._registry.queues, worker=worker))
         self.store.limits.partitions = self._registry.partitions
 
     def _new_metrics(self) -> RuntimeMetrics | None:

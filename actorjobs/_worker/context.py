@@ -13,7 +13,6 @@ from typing import Any
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import LARGE_PAYLOAD_LENGTH
-from actorjobs._engine.extensions import WorkerIncompatible
 from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.poison import record_progress
@@ -46,6 +45,7 @@ from actorjobs.errors import (
     StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
+    WorkerIncompatible,
 )
 
 logger = logging.getLogger("actorjobs.worker")
@@ -111,6 +111,7 @@ class ContextBuilder:
             app=self._app,
             batch=await self._load_batch(claim, definition) if claim.batch or claim.replay_of else None,
             _idempotency_key=claim.deduplication_key or claim.run_id,
+            _original_job=self._services.store.jobs.origin(claim.job) if definition.is_durable else None,
             _backend=backend,
             _meta=claim.meta,
             _checkpoint=claim.checkpoint,

@@ -32,10 +32,17 @@ async def fulfill(ctx: aj.DurableContext) -> list[str]:
     return [first, await ctx.wait_for(second)]
 
 
+@aj.job("test:count")
+async def count(ctx: aj.JobContext) -> int:
+    await check_service()
+    assert ctx.batch is not None
+    return len([run async for run in ctx.batch.runs("succeeded")])
+
+
 @pytest.fixture
 async def harness(every_url: str) -> AsyncIterator[JobHarness]:
     outages.clear()
-    async with JobHarness(charge, fulfill, store=every_url) as harness:
+    async with JobHarness(charge, fulfill, count, store=every_url) as harness:
         yield harness
 
 
@@ -88,3 +95,19 @@ async def test_key_reaches_the_last_replay(harness: JobHarness, monkeypatch: pyt
     assert (await keyed.dispatch()).id == run.id
     assert (await runs.delete_many(everything=True)).skipped == 0
     assert not list(await runs.list())
+
+
+@pytest.mark.slow_variants
+async def test_members_are_kept_until_the_callback_succeeds(harness: JobHarness) -> None:
+    runtime = harness.runtime
+    outages.append("down")
+    adopted = charge.options(idempotency_key="once")
+    await adopted.dispatch()
+    async with runtime.batch("payments", then=count.envelope()) as batch:
+        await batch.dispatch_many([charge.envelope(), adopted.envelope(), charge.options(delay=3).envelope()])
+    await assert_kept(harness, aj.RunState.SUCCEEDED, 2)
+    await assert_kept(harness, aj.RunState.SUCCEEDED, 3)
+    await runtime.batches.retry(batch.id)
+    await harness.drain()
+    assert [run.result for run in await runtime.runs.list(job="test:count")] == [3]
+    assert (await runtime.runs.delete_many(state="succeeded")).done == 4

@@ -14,6 +14,7 @@ from actorjobs._store.context import quarantine
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
+from tests.support.waiting import becomes, until
 
 done: list[str] = []
 failing: set[str] = set()
@@ -212,3 +213,31 @@ async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHar
     assert run.state == "dead_lettered"
     assert "would deadlock" in run.errors[-1].message
     assert (await other.run()).state == "succeeded"
+
+
+@pytest.mark.parametrize("size", [pytest.param(24, marks=pytest.mark.slow), pytest.param(1200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("action", ["retry_many", "replay_many", "batch"])
+async def test_bulk_recovery_keeps_the_order_with_a_live_worker(
+    make_runtime: MakeRuntime, every_url: str, action: str, size: int
+) -> None:
+    job = aj.job("test:live", limits=ORDERED, retries=0)(handle)
+    keys = size // 24
+    envelopes = [job.envelope(str(number), number % keys) for number in reversed(range(size))][::-1]
+    failing.update(map(str, range(size)))
+    async with make_runtime(job, store=every_url) as runtime:
+        async with runtime.batch("outer") as outer, outer.batch("a") as first, outer.batch("b") as second:
+            for index, batch in enumerate([outer, second, first] * 2):
+                await batch.dispatch_many(envelopes[index * size // 6 : (index + 1) * size // 6])
+
+        async def has_failed() -> bool:
+            return (await runtime.batches.get(outer.id)).state == "failed"
+
+        await becomes(has_failed)
+        failing.clear()
+        if action == "batch":
+            await runtime.batches.retry(outer.id)
+        else:
+            await getattr(runtime.runs, action)(job="test:live", rate=min(size, 300))
+        await until(lambda: len(done) == size)
+    for key in range(keys):
+        assert [number for number in map(int, done) if number % keys == key] == list(range(key, size, keys))

@@ -54,3 +54,8 @@ async def resume_isolated(ctx: aj.JobContext, text: str) -> str:
         raise ConnectionError
     assert ctx.state["text"] == text
     return text
+
+
+@aj.job("test:greet", isolation="process")
+def greet(name: str) -> str:
+    return name

@@ -248,6 +248,10 @@ RUN_INDEXES = {
     "actorjobs_runs_owned": ["claimed_by", "state"],
     "actorjobs_runs_parent": ["parent", "id"],
     "actorjobs_runs_poison": ["namespace", "queue", "lost_attempts"],
+    "actorjobs_runs_position": [
+        *("namespace", "order_rank", "order_key"),
+        *("order_at", "order_inserted_at", "insert_seq", "id"),
+    ],
     "actorjobs_runs_unique": ["namespace", "tenant", "job", "unique_digest"],
 }
 

@@ -13,6 +13,7 @@ from actorjobs import errors
 FACTORIES = {
     "IdempotencyConflict": lambda: aj.IdempotencyConflict("taken", run_id="a"),
     "DuplicateRun": lambda: aj.DuplicateRun("twice", run_id="a"),
+    "NewerKeyHolder": lambda: errors.NewerKeyHolder("too new", run_id="a"),
     "RunFailed": lambda: aj.RunFailed("failed", run_id="a", state="canceled"),
     "StepFailed": lambda: aj.StepFailed("charge", message="down", failures=2, types=["builtins.OSError"]),
     "Snooze": lambda: aj.Snooze(3),

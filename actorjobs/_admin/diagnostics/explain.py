@@ -13,7 +13,6 @@ from typing import Final
 
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._engine.extensions import WorkerIncompatible
 from actorjobs._model.journal import (
     DEADLINE_EXCEEDED,
     MessageRecord,
@@ -34,7 +33,7 @@ from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerIn
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._support.text import plural
 from actorjobs._worker.recovery.lock_file import read_lock
-from actorjobs.errors import StepFailed
+from actorjobs.errors import StepFailed, WorkerIncompatible
 
 MAX_RUNS_AHEAD: Final = 1000
 """The maximum number of runs to count when finding a run's position in its queue."""

@@ -93,6 +93,7 @@ async def check_pending(
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
         if reason is None and run.id in escaping:
             reason = LOST_OVERRIDE
+        reason = reason or await _find_older_result(store, steps)
         checked += 1
         if on_progress is not None and checked % PAGE_SIZE == 0:
             on_progress(checked)
@@ -123,6 +124,17 @@ async def _iter_pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepR
         journals = await store.journal.list_for_runs([run.id for run in page]) if page.runs else ()
         for run, steps in zip(page, journals, strict=True):
             yield run, steps
+
+
+async def _find_older_result(store: Store, steps: Sequence[StepRecord]) -> str | None:
+    """Return a reason if the handler may read a result that an older version has returned."""
+    run_ids = {step.other_run for step in steps if step.other_run}
+    run_ids.update(step.result[0] for step in steps if step.kind is StepKind.DISPATCH and step.result)
+    job = await store.jobs.find_older_result(run_ids) if run_ids else None
+    return job and (
+        f"older result: the run may read a result from an earlier version of {job}, which is not upcast. "
+        "If its meaning has changed, let the run finish first"
+    )
 
 
 def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepRecord]) -> str | None:

@@ -29,6 +29,7 @@ from actorjobs.errors import (
     NoRuntime,
     StoreUnavailable,
     TopologyMismatch,
+    WorkerIncompatible,
 )
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -98,7 +99,7 @@ class Intake:
             try:
                 with suppress_instrumentation(suppress=False):  # This calls the application's middleware.
                     await self.record(queue, job)
-            except (StoreUnavailable, NoRuntime) as error:
+            except (StoreUnavailable, NoRuntime, WorkerIncompatible) as error:
                 await self._back_off(str(error))
             else:
                 return

@@ -18,7 +18,7 @@ from uuid import UUID, uuid5
 from typing_extensions import ParamSpec, TypeVar, Unpack
 
 from actorjobs._codec import TypeCodec
-from actorjobs._jobs.context import C, JobContext
+from actorjobs._jobs.context import C, ContextInternals, JobContext
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
@@ -240,7 +240,8 @@ class DurableContext(JobContext[C]):
         Returns:
             The UUID.
         """
-        return uuid5(_UUID_NAMESPACE, repr((self.job, self.tenant, self._idempotency_key, self._qualify(name))))
+        job = ContextInternals(self).original_job
+        return uuid5(_UUID_NAMESPACE, repr((job, self.tenant, self._idempotency_key, self._qualify(name))))
 
     @contextmanager
     def scope(self, name: str | int | UUID) -> Generator[None]:

@@ -56,6 +56,7 @@ from actorjobs.errors import (
     RunFailed,
     Snooze,
     StepFailed,
+    WorkerIncompatible,
 )
 
 T = TypeVar("T")
@@ -333,7 +334,7 @@ class Journal:
             return _dead_letter(codec.truncate_error(gate.fault))
         if gate.result is not None:
             return gate.result
-        if isinstance(gate.fault, EncryptionKeyMissing):  # During a deploy, other workers may have the key.
+        if isinstance(gate.fault, EncryptionKeyMissing | WorkerIncompatible):  # Another worker may succeed.
             self.ctx.log.error("Postponing run %s: %s", self.ctx.run_id, gate.fault)
             error = codec.truncate_error(gate.fault)
             return AttemptResult(outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY, error=error)

@@ -25,7 +25,7 @@ from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
 from actorjobs._jobs.sessions import require_commit
-from actorjobs._model.journal import GENERATED_KEY, Entry, effect_digest, step_digest
+from actorjobs._model.journal import GENERATED_KEY, Entry, StepKind, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, Outcome
@@ -59,6 +59,7 @@ from actorjobs.errors import (
     UnexpectedCancellation,
     UnknownJob,
     UnknownQueue,
+    WorkerIncompatible,
 )
 
 T = TypeVar("T")
@@ -170,7 +171,7 @@ class StepTry:
         self._effects[digest] = self._effects.get(digest, 0) + 1
         step = step_digest(ContextInternals(ctx).idempotency_key, self.step.name)
         effect = f"{step}:{digest}:{self._effects[digest]}"
-        shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        shared_key = sha256(f"{ContextInternals(ctx).original_job}/{ctx.tenant}/{effect}".encode()).hexdigest()
         if not spans_checkpoints and self.entry.checkpoint is not None:
             effect += f":{effect_digest(self.entry.checkpoint)}"  # `StepKeys` matches dispatches per checkpoint.
         return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
@@ -584,6 +585,8 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
         case ContinueAsNew():
             gate.reject(f"ContinueAsNew was raised inside step {current.step.name!r}. Raise it from the handler.")
         case RestartActor() | LeaseLost():
+            gate.abort(cause)
+        case WorkerIncompatible() if current.retry.attempts > 1 or current.step.kind == StepKind.DISPATCH:
             gate.abort(cause)
         case AttemptCanceled():
             current.has_timed_out = True

@@ -112,6 +112,20 @@ class LinkInput:
                     return newer
         return merged
 
+    def is_ambiguous(self, job: Definition) -> bool:
+        """Return `True` if the upcast changes a result that is also valid without it."""
+        if job.upcast is not None:
+            with suppress(Exception):  # One of the two readings is invalid.
+                text, _ = self.merge()
+                unchanged = decode(text)
+                upcast = job.upcast(decode(text), self.version)
+                if isinstance(upcast, dict):
+                    taken = (unchanged.keys() & upcast.keys()).difference(decode(self.payload) or ())
+                    unchanged = upcast | {name: unchanged[name] for name in taken}
+                readings = [job.decode_payload(encode(payload)) for payload in (upcast, unchanged)]
+                return bool(upcast != unchanged and readings[0] != readings[1])
+        return False
+
     def merge_newer(self, job: Definition) -> tuple[str, int]:
         """Return the payload and its version, if the result has the job's current version.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 
 import orjson
 
@@ -12,8 +12,16 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.unique import Unique, payload_digest, with_optional_fields
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._jobs.versions.links import upcast_fields
-from actorjobs._model.run import Envelope, Run
+from actorjobs._jobs.versions.parameters import split_arguments
+from actorjobs._model.run import RAW_VERSION, Envelope, Run
 from actorjobs.errors import InvalidOption, PayloadInvalid
+
+
+def decode_known(job: Definition, payload: Any, version: int) -> Any:
+    """Decode a stored payload without any parameters that a newer release has added."""
+    if version in (job.version, RAW_VERSION):
+        payload, _ = split_arguments(job.payload, payload)
+    return job.decode_payload(encode(payload), version=version)
 
 
 def convert_payload(job: Definition, payload: Any, version: int) -> Any:
@@ -23,11 +31,8 @@ def convert_payload(job: Definition, payload: Any, version: int) -> Any:
         PayloadInvalid: The payload is invalid, or has a newer version.
     """
     schema = job.payload
-    if version == job.version and isinstance(schema, ParametersPayload) and isinstance(payload, dict):
-        # A newer release may have added optional parameters.
-        payload = {name: value for name, value in cast("dict[str, Any]", payload).items() if name in schema.fields}
     try:
-        value = job.decode_payload(encode(payload), version=version)
+        value = decode_known(job, payload, version)
         return schema.bind(**value)[0] if isinstance(schema, ParametersPayload) else schema.encode(value)
     except PayloadInvalid:
         raise
@@ -55,7 +60,7 @@ def is_partial(envelope: Envelope) -> bool:
     return any(after.input_fields is not None for after in envelope.after)
 
 
-def has_same_arguments(job: Definition | None, run: Run, envelope: Envelope) -> bool | None:
+def has_same_arguments(job: Definition | None, run: Run | Envelope, envelope: Envelope) -> bool | None:
     """Return whether the envelope repeats the run, or `None` if this code cannot tell."""
     if job is None:
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, get_args
@@ -72,12 +73,13 @@ class JobRecorder:
 
         Raises:
             StoreUnavailable: The database is unavailable, so the call should be retried.
+            WorkerIncompatible: The message needs another release, and should be retried.
             NoRuntime: The runtime is closing.
         """
         token = external_publisher.set(ExternalPublisher(message.user))
         try:
             with within_trace_of(message.text_headers):
-                envelope = self._build_envelope(queue, message)
+                envelope = await self._build_envelope(queue, message)
                 with tenant(envelope.tenant):
                     await self._dispatch_with_retries(envelope)
         finally:
@@ -123,7 +125,7 @@ class JobRecorder:
             )
         return accepted
 
-    def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
+    async def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
         message.check_headers()
         job = check_job_name(message.resolve_job(self._registry.jobs))
         # A run of an unknown job waits for a worker that has the job, as during a deploy.
@@ -143,6 +145,12 @@ class JobRecorder:
         sent = codec.parse(message.body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
         fields["body_digest"] = _digest(sent, producer_options)
         payload, is_valid = _read_payload(definition, sent, fields.get("version", 1), is_raw=is_raw)
+        if definition and not is_valid and any(map(fields.get, ("run_at", "delay", "expires_in", "unique"))):
+            # A run that is valid in another release must not lose these options below.
+            version = RAW_VERSION if is_raw else fields.get("version", 1)
+            with suppress(PayloadInvalid):
+                fitted, _ = await self._store.jobs.fit_arguments(definition, version, codec.encode(sent))
+                payload, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION
         if definition is None and producer_options is None:

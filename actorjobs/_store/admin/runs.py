@@ -55,7 +55,7 @@ from actorjobs._store.sql.rows import (
 )
 from actorjobs._store.versions.keys import is_repeated
 from actorjobs._store.workflows import transitions as changes
-from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
+from actorjobs._store.workflows.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
 from actorjobs._store.workflows.graph import is_needed
 from actorjobs._store.workflows.rewind import check_retries, end_timers, keep_cancellations, reopen_journals, rewind
 from actorjobs._store.workflows.streams import rewind_stream
@@ -493,8 +493,9 @@ class RunStore(Repository):
             raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
         if not self._delete(connection, [row]):
             raise RunStateConflict(
-                f"Run {run_id} cannot be deleted, because its parent or a dependent run may still read its outcome, or "
-                "its replay needs its idempotency key. Delete that run first. To stop a waiting run, cancel it."
+                f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
+                "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
+                "that run first. To stop a waiting run, cancel it."
             )
 
     @writes
@@ -519,7 +520,7 @@ class RunStore(Repository):
         """Delete the locked runs that no other run needs, and return their IDs."""
         if not erase:
             query = select(runs.c.id).where(among(runs.c.id, [row["id"] for row in rows]), is_needed())
-            needed = set(connection.scalars(query))
+            needed = find_callback_inputs(connection, rows).union(connection.scalars(query))
             rows = [row for row in rows if row["id"] not in needed]
         run_ids = [row["id"] for row in rows]
         if run_ids:

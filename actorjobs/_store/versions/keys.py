@@ -24,7 +24,7 @@ from actorjobs._store.schema.columns import EPOCH, among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRun, digest_at, has_same_body_format, is_same_payload
 from actorjobs._store.sql.rows import Row, row_to_run
-from actorjobs.errors import InvalidOption, RunStateConflict
+from actorjobs.errors import InvalidOption, RunStateConflict, WorkerIncompatible
 
 PAGE_SIZE: Final = 2000
 _CONTENT: Final = slice(len(version_prefix(2)), HASH_LENGTH)
@@ -116,7 +116,7 @@ def _align_digests(context: StoreContext, connection: Connection, new: Sequence[
 
 def incomparable_error(envelope: Envelope, run_id: str, version: int) -> RunStateConflict:
     """Return the error for a dispatch that may duplicate a run of another version."""
-    return RunStateConflict(
+    return WorkerIncompatible(
         f"This dispatch of {envelope.job} has version {envelope.version}, and may duplicate run {run_id}, whose "
         f"version {version} this process cannot read. Dispatch from a process that has the newest version of the job."
     )

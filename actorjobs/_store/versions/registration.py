@@ -1,14 +1,19 @@
-"""Record the names and versions of a process's jobs when the process starts."""
+"""Record the names and versions of a process's jobs at startup, and look up those of others."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, func, select
 
+from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.history import JobHistory, find_changes, map_original_keys
-from actorjobs._store.context import Repository, writes
+from actorjobs._jobs.versions.parameters import StoredArguments
+from actorjobs._model.run import RAW_VERSION
+from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.overrides import move_settings
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import runs
 from actorjobs.errors import StoreUnavailable
 
 
@@ -19,7 +24,30 @@ class JobStore(Repository):
         """Return every known name of a job, starting with its original name."""
         return self._context.jobs.names(job)
 
-    async def register(self, *, worker: bool) -> Mapping[str, str] | None:
+    def origin(self, job: str) -> str:
+        """Return the name from which the runs with this job name derive keys."""
+        return self._context.jobs.get(job).origin(job)
+
+    async def fit_arguments(
+        self, job: Definition, version: int, payload: str, constructor_args: str | None = None
+    ) -> tuple[str, str | None]:
+        """Apply `StoredArguments.fit`, reading the store only if an argument is unknown."""
+        if version in (job.version, RAW_VERSION):
+            arguments = StoredArguments(job, version, payload, constructor_args)
+            if arguments.unknown:
+                await self.transactions.read(lambda connection: self._context.jobs.load(connection, [job.name]))
+                return arguments.fit(self._context.jobs.get(job.name).defaults)
+        return payload, constructor_args
+
+    @reads
+    def find_older_result(self, connection: Connection, run_ids: Collection[str]) -> str | None:
+        """Return the job of any of these runs whose result is from an older version."""
+        jobs = self._context.jobs.definitions
+        query = select(runs.c.job, func.coalesce(runs.c.result_version, runs.c.version)).distinct()
+        rows = connection.execute(query.where(among(runs.c.id, run_ids), runs.c.result.is_not(None)))
+        return min((job for job, version in rows if job in jobs and version < jobs[job].version), default=None)
+
+    async def register(self, queues: Mapping[str, Queue], *, worker: bool) -> Mapping[str, str] | None:
         """Save what has changed about this process's jobs.
 
         Returns:
@@ -31,9 +59,9 @@ class JobStore(Repository):
         """
         jobs = self._context.jobs
         histories = await self.transactions.read(jobs.load)
-        if find_changes(histories, jobs.definitions, worker=worker):
+        if find_changes(histories, jobs.definitions, queues, worker=worker):
             try:
-                histories = await self._save(worker=worker)
+                histories = await self._save(queues, worker=worker)
             except StoreUnavailable:
                 if worker:
                     raise
@@ -41,9 +69,9 @@ class JobStore(Repository):
         return map_original_keys(histories.values())
 
     @writes
-    def _save(self, connection: Connection, *, worker: bool) -> dict[str, JobHistory]:
+    def _save(self, connection: Connection, queues: Mapping[str, Queue], *, worker: bool) -> dict[str, JobHistory]:
         jobs = self._context.jobs
-        jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions, worker=worker))
+        jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions, queues, worker=worker))
         histories = jobs.load(connection)
         move_settings(connection, self._context.namespace, map_original_keys(histories.values()))
         return histories

@@ -75,7 +75,11 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
     returned = row["result_version"] or row["upstream_version"]
     expected = row["source_version"] or row["upstream_version"]
     if expected in (returned, RAW_VERSION) or link.result is None:
-        return link.merge_by_shape(job) if job is not None and job.version > link.version else link.merge()
+        if job is None or job.version <= link.version:
+            return link.merge()
+        if context.jobs.get(row["upstream_job"]).version <= returned and link.is_ambiguous(job):
+            raise PayloadInvalid("that job has kept its version, so its result may or may not need this job's upcast")
+        return link.merge_by_shape(job)
     context.jobs.load(connection, [row["job"], row["upstream_job"]])
     history = context.jobs.get(row["job"])
     source = context.jobs.get(row["upstream_job"])

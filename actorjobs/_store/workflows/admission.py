@@ -41,7 +41,7 @@ from actorjobs._store.workflows.uniqueness import (
     replace,
     supersede,
 )
-from actorjobs.errors import DuplicateRun, IdempotencyConflict, StoreUnavailable
+from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
 
 KEY_LOCK_TIMEOUT = 5.0
 """The time to wait for an idempotency or unique key that another transaction holds."""
@@ -351,7 +351,9 @@ class Admission:
             difference = "a different payload. Use a new key for new work"
             if holder["version"] > envelope.version:
                 difference = f"the newer version {holder['version']}. Repeat the dispatch with that version"
-            return IdempotencyConflict(
+            job = self._context.jobs.definitions.get(envelope.job)
+            conflict = NewerKeyHolder if job and holder["version"] > job.version else IdempotencyConflict
+            return conflict(
                 f"The idempotency key is already used by run {holder['id']} of {envelope.job}, which has {difference}.",
                 run_id=holder["id"],
             )

@@ -40,7 +40,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import is_encrypted
+from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
@@ -53,12 +53,12 @@ from actorjobs._model.run import (
     parse_batch_id,
 )
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
-from actorjobs._store.limits.positions import is_holding
+from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.new_rows import envelope_to_row, envelopes_to_rows
-from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, sanitize_row
+from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
 from actorjobs._store.workflows.graph import (
     BATCH_SIZE,
     find_dependent_batches,
@@ -312,6 +312,43 @@ class BatchStore(Repository):
             .scalars()
             .all()
         )
+
+    @reads
+    def list_failed_runs(self, connection: Connection, batch_ids: Sequence[str]) -> Sequence[str]:
+        """Return the IDs of the failed members, callbacks, and adopted runs without a replay.
+
+        Runs with an `Ordered` key come first and by position, because a key can span batches.
+        """
+        failed = select(runs.c.id, runs.c.order_key, *(value.label(name) for name, value in POSITION.items()))
+        failed = failed.where(runs.c.state.in_(FAILED), runs.c.replayed_as.is_(None)).order_by(runs.c.id)
+        adopted = failed.join(dependencies, dependencies.c.depends_on_id == runs.c.id)
+        rows: list[Any] = []
+        for batch_id in batch_ids:
+            rows += connection.execute(failed.where(runs.c.batch.in_([batch_id, *callback_batch_ids(batch_id)])))
+            rows += connection.execute(adopted.where(dependencies.c.dependent_id == batch_id))
+        ordered = [row for row in rows if row.order_key]
+        ordered.sort(key=lambda row: (row.order_at, row.order_inserted_at, row.insert_seq or 0, row.id))
+        return [*dict.fromkeys(row.id for row in (*ordered, *rows))]
+
+    @reads
+    def list_other_versions(
+        self, connection: Connection, run_id: str, name: str, callback: Envelope
+    ) -> Sequence[Envelope]:
+        """Return the callbacks of a run's batches that have this job in another version."""
+        context = self._context
+        context.jobs.load(connection, [callback.job])
+        if context.jobs.get(callback.job).version == 1:
+            return ()
+        conditions = batches.c.namespace == context.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
+        rows = context.fetch_all(connection, select(batches).where(*conditions, batches.c.name == name))
+        stored = [row[f"{kind}_calls"] or CALLED for row in rows for kind in CALLBACKS]
+        check_decrypted(*stored)
+        calls = (call for text in stored for call in orjson.loads(text))
+        envelopes = [parse_envelope(call) for call in calls if call["version"] != callback.version]
+        is_called = among(runs.c.batch, [value for row in rows for value in callback_batch_ids(row["id"])])
+        called = select(runs).where(is_called, runs.c.version != callback.version)
+        envelopes += map(row_to_envelope, context.fetch_all(connection, called))
+        return [envelope for envelope in envelopes if envelope.job in context.jobs.names(callback.job)]
 
     @reads
     def find_interrupted_at(self, connection: Connection, run_id: str, at: datetime) -> datetime | None:
@@ -687,6 +724,23 @@ def seal_abandoned_batches(context: StoreContext, connection: Connection, run_id
         values = {"sealed_at": context.now(connection), "state": BatchState.RUNNING.value}
         connection.execute(update(batches).where(batches.c.id.in_(unsealed)).values(**values))
         resume_batches(connection, unsealed)
+
+
+def find_callback_inputs(connection: Connection, rows: Sequence[Row]) -> set[str]:
+    """Return the IDs of the succeeded runs that a batch's callback may still read.
+
+    A failed batch counts too, because a retry would dispatch its callbacks.
+    """
+    members = {row["id"]: row["batch"] for row in rows if row["state"] == RunState.SUCCEEDED}
+    if not members:
+        return set()
+    has_callbacks = or_(*(batches.c[f"{kind}_calls"].is_not(None) for kind in CALLBACKS))
+    may_call = has_callbacks, batches.c.state != BatchState.SUCCEEDED.value
+    batch_ids = {parse_batch_id(batch) for batch in members.values() if batch}
+    readers = set(connection.scalars(select(batches.c.id).where(among(batches.c.id, batch_ids), *may_call)))
+    adopted = select(dependencies.c.depends_on_id).join(batches, batches.c.id == dependencies.c.dependent_id)
+    adopted = adopted.where(among(dependencies.c.depends_on_id, list(members)), *may_call)
+    return {run_id for run_id, batch in members.items() if batch in readers}.union(connection.scalars(adopted))
 
 
 def count_deleted(connection: Connection, rows: Sequence[Row]) -> None:

@@ -23,6 +23,7 @@ from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import Queries
 from tests.brokers.external.support import SECRET, Broker, echo, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of, wait
+from tests.features.test_job_identity import Release
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.telemetry.support.measured import Measured
 
@@ -370,3 +371,28 @@ async def test_urgent_message_overtakes_the_backlog(broker: Broker, monkeypatch:
         broker.latch.is_open.set()
         await wait_until_finished(worker, 31)
     assert broker.latch.started.index(run_id) == 1
+
+
+async def test_possible_duplicate_of_a_newer_run_is_retried(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+    old, new = (Release(change, queue=lambda _: "work", unique=lambda _: aj.Unique()) for change in ("", "value"))
+    async with broker.runtime(new.job).client() as client:
+        await new.dispatch(client)
+    await broker.publish("apply", {"account": 8, "event": 2}, headers={"actorjobs-version": 1})
+    async with broker.runtime(old.job) as worker:
+        await until(lambda: "may duplicate" in caplog.text)
+        await broker.publish(ECHO, {"text": "behind"})
+        await wait_until_recorded(worker, 1)
+    assert await broker.depth(broker.rejected) == 0
+    async with broker.runtime(new.job):
+        await until(lambda: sorted(new.calls) == [1, 2])
+
+
+async def test_message_with_a_newer_parameter_keeps_its_delay(broker: Broker) -> None:
+    @aj.job(ECHO, queue="work")
+    async def new(text: str, loud: bool = False) -> None: ...
+
+    async with broker.runtime(jobs=[new]).client():
+        await broker.publish(ECHO, {"text": "a", "loud": False}, headers={"actorjobs-run-at": FUTURE.isoformat()})
+    async with broker.runtime() as worker:
+        [run] = await wait_until_recorded(worker, 1)
+    assert run.available_at == FUTURE
