@@ -410,7 +410,7 @@ class Batches:
                 await self._runs._retry_planned(plan, reason, by)
         return await self.get(batch_id)
 
-    async def _resume(self, batch_id: str, holds: AsyncExitStack) -> list[str]:
+    async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:
         """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""
         await holds.enter_async_context(self._runs._hold_batch(batch_id))
         await self._store.dependencies.resume(batch_id)
