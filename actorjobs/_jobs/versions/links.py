@@ -119,7 +119,7 @@ class LinkInput:
                 text, _ = self.merge()
                 unchanged = decode(text)
                 upcast = job.upcast(decode(text), self.version)
-                if isinstance(upcast, dict):
+                if text.startswith("{"):
                     taken = (unchanged.keys() & upcast.keys()).difference(decode(self.payload) or ())
                     unchanged = upcast | {name: unchanged[name] for name in taken}
                 readings = [job.decode_payload(encode(payload)) for payload in (upcast, unchanged)]
