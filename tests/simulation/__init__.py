@@ -1,0 +1,1 @@
+"""A seeded simulation of an application, its operators, and its deploys. See docs/dev/simulation.md."""

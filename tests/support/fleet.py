@@ -69,7 +69,7 @@ class Host:
     def __init__(self, fleet: Fleet) -> None:
         self.clock = HostClock(fleet.clock)
         self.is_killed = False
-        self._fleet = fleet
+        self.fleet = fleet
         self._is_connected = True
         self._thawed = asyncio.Event()
         self._frozen = asyncio.Event()
@@ -79,6 +79,10 @@ class Host:
         worker = self.runtime._session.worker
         assert worker is not None
         return worker.lease
+
+    @property
+    def is_healthy(self) -> bool:
+        return self._is_connected and not self.clock.is_frozen
 
     def kill(self) -> None:
         """Stop the worker for good, without any cleanup. Its database session stays open."""
@@ -96,21 +100,21 @@ class Host:
         self.clock.is_frozen = True
         self._thawed.clear()
         self._frozen.set()
-        self._fleet.watch(self)
+        self.fleet.watch(self)
 
     def thaw(self) -> None:
         self._frozen.clear()
         self._thawed.set()
         self.clock.thaw()
-        self._fleet.watch(self)
+        self.fleet.watch(self)
 
     def disconnect(self) -> None:
         self._is_connected = False
-        self._fleet.watch(self)
+        self.fleet.watch(self)
 
     def reconnect(self) -> None:
         self._is_connected = True
-        self._fleet.watch(self)
+        self.fleet.watch(self)
 
     async def transact(self, call: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
         if self.clock.is_frozen:
@@ -140,6 +144,8 @@ class Fleet:
     After each fault, the clock moves in small steps until recovery must have finished.
     At all other times, it skips ahead as usual.
     """
+
+    steps_per_lease = 15
 
     def __init__(self, store: str, *jobs: Any, same_host: bool = False, **options: Any) -> None:
         """Create a fleet. With `same_host`, workers can check each other's lock files."""
@@ -184,7 +190,7 @@ class Fleet:
     def watch(self, host: Host) -> None:
         """Stop the clock often enough for every phase of the host's lease to be seen."""
         lease = host.lease.timing.seconds
-        step = min(lease / 15, 1.0)
+        step = min(lease / self.steps_per_lease, 1.0)
         # Align the steps, so that those of overlapping faults coincide.
         first = step - self.clock.monotonic() % step
         for number in range(round((1.5 * lease + self._session_seconds) / step)):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation import explore as violations
-from tests.simulation.explore import explore
-from tests.simulation.protocol import Flaw, World
+from tests.protocol.explore import explore
+from tests.protocol.protocol import Flaw, World
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,265 @@
+"""The jobs of each release of the simulated application.
+
+Annotations are evaluated eagerly here, because each release has its own payload model.
+"""
+
+from collections.abc import AsyncIterator, Callable
+from datetime import datetime
+from functools import cache, lru_cache
+from typing import Any
+
+from fastapi import Depends
+from pydantic import create_model
+
+import actorjobs as aj
+from actorjobs.integrations.fastapi import Dependencies
+from tests.simulation.databases import Row, commit
+from tests.simulation.features import (
+    ATTEMPTS,
+    BACKOFF,
+    CENTS,
+    DEADLINE,
+    EXPIRY,
+    LATENCY,
+    ORDERS,
+    RATE_PERIOD,
+    SAGAS,
+    SLEEP,
+    SNOOZE,
+    UPCASTS,
+)
+from tests.simulation.ledger import Request
+from tests.simulation.service import Service
+
+RETRY = aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF))
+PREFIXES = {"rename_jobs": "new:", "rename_again": "billing:"}
+
+dependencies = Dependencies()
+
+
+def get_service() -> Service:
+    return aj.current_context().app.fleet.service
+
+
+async def call(effect: str, item: Any, key: object = None) -> None:
+    await get_service().call(effect, item, aj.current_context(), key)
+
+
+async def get_session() -> AsyncIterator[Any]:
+    async with aj.current_context().app.fleet.database.session() as session:
+        yield session
+        if "commit" not in get_service().outages:
+            await commit(session)
+
+
+@cache
+def build_model(account_field: str, cents_per_unit: int, has_note: bool) -> Any:
+    fields: dict[str, Any] = {"number": int, "email": str, account_field: int, "amount": int, "month": (int, 1)}
+    model: Any = create_model("Item", **fields, **({"note": (str, "")} if has_note else {}))
+    model.cents_per_unit = cents_per_unit
+    return model
+
+
+class Release:
+    """The application after a sequence of changes."""
+
+    def __init__(self, changes: tuple[str, ...]) -> None:
+        self.changes = changes
+        self.queue = "other" if "move_queue" in changes else "default"
+        self._account = "account_id" if "rename_field" in changes else "account"
+        self._model = build_model(self._account, 1 if "use_cents" in changes else 100, "add_field" in changes)
+        self._upcasts = [change for change in changes if change in UPCASTS]
+        self.job = cache(self._define)
+
+    def has_job(self, name: str) -> bool:
+        return name != "retired" or "remove_job" not in self.changes
+
+    def item(self, request: Request) -> Any:
+        amount = CENTS // self._model.cents_per_unit
+        return self._model(number=request.number, email=request.email, amount=amount, **{self._account: request.account})
+
+    def _upcast(self, payload: dict[str, Any], version: int) -> dict[str, Any]:
+        for change in self._upcasts[version - 1 :]:
+            if change == "rename_field":
+                payload["account_id"] = payload.pop("account")
+            else:
+                payload["amount"] *= 100
+        return payload
+
+    def _define(self, name: str) -> Any:
+        *aliases, current = [name, *(PREFIXES[change] + name for change in self.changes if change in PREFIXES)]
+        options = {"aliases": aliases, "queue": self.queue, "retry": RETRY, "plaintext_fields": [self._account]}
+        if self._upcasts:
+            options |= {"version": 1 + len(self._upcasts), "upcast": self._upcast}
+        handler = self._plain_handlers(name).get(name) or self._durable_handlers(name).get(name) or self._default(name)
+        return aj.job(current, **options | self._options(name))(handler)
+
+    def _options(self, name: str) -> dict[str, Any]:
+        account = self._account
+        if name == "held":
+            return {"limits": aj.Ordered(by=account, on_dead_letter="hold")}
+        return {
+            "plain": {"retry": aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF), max_elapsed=SNOOZE - BACKOFF), "encrypt": False},
+            "sync": {"retry": None, "retries": ATTEMPTS - 1, "retry_delay": BACKOFF},
+            "expiring": {"expires_in": EXPIRY},
+            "distinct": {"unique": aj.Unique()},
+            "unique": {"unique": aj.Unique(by=[account])},
+            "throttled": {"unique": aj.Unique(by=[account], period=3600)},
+            "latest": {
+                "unique": aj.Unique(by=[account], while_="queued", on_conflict="replace"),
+                "limits": aj.Concurrency(1, by=account, key="latest"),
+            },
+            "limited": {"limits": aj.Concurrency(1, by=account, key="limited")},
+            "rated": {"limits": aj.Rate(1, per=RATE_PERIOD)},
+            "paced": {"limits": aj.Rate(1, per=RATE_PERIOD)},
+            "breaker": {"limits": aj.Breaker(after=2, of=3, pause=RATE_PERIOD)},
+            "ordered": {"limits": aj.Ordered(by=account)},
+            "chunked": {"chunk": aj.Chunk(3, wait=2)},
+            "streamed": {"timeout": LATENCY - 1, "on_lease_loss": "continue"},
+            "deadline": {"deadline": DEADLINE},
+            "order": {"messages": {"approved": None}},
+            "pack": {"retention": BACKOFF},
+            "left": {"retention": BACKOFF},
+        }.get(name, {})
+
+    def _default(self, name: str) -> Callable[..., Any]:
+        async def perform(item: self._model) -> self._model:
+            await call(name, item)
+            return item
+
+        return perform
+
+    def _plain_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
+        Item = self._model  # noqa: N806
+
+        def sync(item: Item, ctx: aj.JobContext) -> None:
+            get_service().call_sync(name, item, ctx)
+
+        async def chunked(items: list[Item], ctx: aj.JobContext) -> None:
+            for item, member in zip(items, ctx.chunk, strict=True):
+                ctx.log.info("Serving %s", item.email)
+                await get_service().call(name, item, member)
+            for item in items:
+                await self.job("followup").options(idempotency_key=f"followup-{item.number}").dispatch(item)
+
+        async def streamed(item: Item, ctx: aj.JobContext) -> None:
+            await ctx.write_stream("first")
+            await ctx.write_stream(ctx.attempt)
+            await call(name, item)
+            await ctx.write_stream("last")
+
+        async def scheduled(item: Item, ctx: aj.JobContext) -> None:
+            tick = ctx.meta.get("tick") and datetime.fromisoformat(ctx.meta["tick"])
+            is_tick = tick and not (tick.second or tick.microsecond)
+            await call(f"tick{tick.minute % 2 + 1}" if is_tick else "manual", item)
+
+        async def completed(item: Item, ctx: aj.JobContext, session: Any = Depends(get_session)) -> None:
+            await call(name, item)
+            session.add(Row(number=item.number, part=0))
+            await ctx.complete_in(session)
+
+        async def checkpointed(item: Item, ctx: aj.JobContext, session: Any = Depends(get_session)) -> None:
+            if not ctx.state:
+                session.add(Row(number=item.number, part=0))
+                try:
+                    await ctx.checkpoint(part=1)
+                except aj.InvalidOption:  # The refusal says to commit first.
+                    await commit(session)
+                    await ctx.checkpoint(part=1)
+            await call(name, item)
+            session.add(Row(number=item.number, part=1))
+            await commit(session)
+
+        async def promoted(item: Item) -> None:
+            await call("reserve", item, item.number)
+            await call("confirm", item, item.number)
+
+        handlers = {handler.__name__: handler for handler in (sync, chunked, streamed, scheduled)}
+        if "make_durable" not in self.changes:
+            handlers["promoted"] = promoted
+        if name in ("completed", "checkpointed"):
+            handlers[name] = aj.inject(dependencies)(completed if name == "completed" else checkpointed)
+        return handlers
+
+    def _durable_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
+        Item = self._model  # noqa: N806
+
+        async def order(item: Item, ctx: aj.DurableContext) -> None:
+            if "add_step" in self.changes:
+                await ctx.step("audit", call, "audit", item)
+            await ctx.step("charge", call, "charge", item)
+            try:
+                await ctx.gather(ctx.step("receipt", call, "receipt", item), ctx.sleep("cooling-off", SLEEP))
+                await ctx.wait_for(await ctx.dispatch("pack", self.job("pack"), item))
+                await ctx.wait_for("approved")
+                if "bug" in get_service().outages:
+                    raise KeyError("bug")
+                await ctx.step("ship", call, "ship", item)
+            except (Exception, aj.RunCanceled):
+                if name in SAGAS:
+                    await ctx.step("refund", call, "refund", item)
+                raise
+
+        async def promoted(item: Item, ctx: aj.DurableContext) -> None:
+            await ctx.step("reserve", call, "reserve", item, item.number)
+            await ctx.sleep("hold", SLEEP)
+            await ctx.step("confirm", call, "confirm", item, item.number)
+
+        async def paced(item: Item, ctx: aj.DurableContext) -> None:
+            now = await ctx.now("start")
+            await ctx.sleep("align", SLEEP - now.timestamp() % SLEEP)
+            await ctx.step("call", call, name, item)
+
+        async def resubmitted(item: Item, ctx: aj.DurableContext) -> None:
+            try:
+                await ctx.options(retry=aj.Retry(1)).step("submit", call, name, item)
+            except aj.StepFailed as error:
+                raise aj.RetryLater(BACKOFF) from error
+
+        async def subscription(item: Item, ctx: aj.DurableContext) -> None:
+            await ctx.step("bill", call, f"month{item.month}", item)
+            if item.month == 1:
+                await ctx.sleep("month", SLEEP)
+                raise aj.ContinueAsNew(item.model_copy(update={"month": 2}))
+
+        async def recorded(item: Item, ctx: aj.DurableContext) -> None:
+            await ctx.step("save", save, item, ctx)
+
+        async def agent(item: Item, ctx: aj.DurableContext) -> None:
+            model = "new" if "upgrade_model" in self.changes else "old"
+            await build_agent().run("Help.", deps=item, model=model)
+            await ctx.sleep("review", SLEEP)
+            await ctx.step("reply", call, "reply", item)
+
+        handlers = (promoted, paced, resubmitted, subscription, recorded, agent)
+        return {handler.__name__: handler for handler in handlers} | dict.fromkeys(ORDERS, order)
+
+
+get_release = lru_cache(200)(Release)
+
+
+@aj.inject(dependencies)
+async def save(item: Any, ctx: aj.DurableContext, session: Any = Depends(get_session)) -> None:
+    await call("recorded", item)
+    session.add(Row(number=item.number, part=0))
+    await ctx.record_step_in(session)
+
+
+@cache
+def build_agent() -> Any:
+    # Most scenarios have no agent, and these imports are slow.
+    import pydantic_ai as ai
+    from pydantic_ai.models.function import FunctionModel
+
+    from actorjobs.integrations.pydantic_ai import Durability
+
+    async def respond(messages: list[Any], _info: object) -> ai.ModelResponse:
+        part = ai.ToolCallPart("tool", {}, tool_call_id="call") if len(messages) == 1 else ai.TextPart("Done.")
+        return ai.ModelResponse(parts=[part])
+
+    async def tool(ctx: ai.RunContext[Any]) -> str:
+        await call("tool", ctx.deps)
+        return "done"
+
+    models = {name: FunctionModel(respond, model_name=name) for name in ("old", "new")}
+    return ai.Agent("test", name="support", tools=[tool], capabilities=[Durability(models=models)])

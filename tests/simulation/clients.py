@@ -1,0 +1,111 @@
+"""The requests that the application's clients make."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import actorjobs as aj
+from tests.simulation.cluster import Cluster
+from tests.simulation.databases import commit
+from tests.simulation.features import DEADLINE, KEYED, ORDERS, RETENTION, TRANSACTIONAL
+from tests.simulation.invariants import check_dispatch, expect
+from tests.simulation.ledger import Request
+
+
+class Clients:
+    """The events that go through the web process."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._ledger = cluster.service.ledger
+
+    async def dispatch(self, kind: str, number: int, account: int = 0, delay: int = 0) -> None:
+        if not self._cluster.latest.has_job(kind):
+            return
+        request = Request(number, kind, account, self._cluster.clock.monotonic(), delay)
+        self._ledger.requests[number] = request
+        is_too_late = kind == "deadline" and delay > DEADLINE
+        try:
+            await self._submit(request, delay)
+        except aj.InvalidOption:
+            if not is_too_late:
+                raise
+            del self._ledger.requests[number]
+        else:
+            expect(self._ledger, not is_too_late, "deadline", request, "accepted a delay beyond the deadline")
+
+    async def resend(self, number: int) -> None:
+        """Repeat a request, as for a redelivered webhook, while its key is still valid."""
+        request = self._ledger.requests.get(number)
+        if request is None or request.asked & {"delete", "erase"}:
+            return
+        is_waiting = request.kind == "distinct" and not (request.calls or request.asked)
+        if is_waiting or (request.kind in KEYED and self._cluster.clock.monotonic() - request.at < RETENTION):
+            request.asked.add("resend")
+            await self._submit(request, 0)
+
+    async def approve(self, number: int) -> None:
+        request = self._ledger.requests.get(number)
+        if request is not None and request.kind in ORDERS:
+            with suppress(aj.RunStateConflict), aj.tenant(request.tenant):
+                job = self._cluster.releases[0].job(request.kind)
+                await self._cluster.client.runs.send(job.key(request.key), "approved")
+
+    async def _submit(self, request: Request, delay: int) -> None:
+        cluster, kind = self._cluster, request.kind
+        job, item = cluster.releases[0].job, cluster.releases[0].item(request)
+        options: dict[str, Any] = {"delay": delay or None, "idempotency_key": request.key if kind in KEYED else None}
+        if kind == "plain":
+            options |= {"priority": request.number % 10, "key_expires_in": RETENTION, "tenant": request.tenant}
+            options |= {"on_failed_key": ("new", "return")[request.number % 2]}
+        elif kind == "sync":
+            options = {"run_at": cluster.clock.now() + timedelta(seconds=delay)}
+        with cluster.client.override(), aj.tenant(request.tenant):
+            if kind == "chain":
+                links = [job(name).step(number=request.number) for name in ("link2", "link3")]
+                await aj.chain(job("link1").options(**options).step(item), *links).dispatch()
+            elif kind == "after":
+                first = [await job(name).options(**options).dispatch(item) for name in ("left", "right")]
+                await job("join").options(after=first).dispatch(item)
+            elif kind == "batch":
+                await self._fill_batch(request, item, options)
+            elif kind == "scheduled":
+                await self._schedule(request, item)
+            elif kind in TRANSACTIONAL:
+                async with cluster.database.session() as session:  # This transaction rolls back.
+                    await job(kind).options(tx=session).dispatch(item)
+                async with cluster.database.session() as session:
+                    await job(kind).options(tx=session, **options).dispatch(item)
+                    await commit(session)
+            else:
+                handle = await job(kind).options(**options).dispatch(item)
+                check_dispatch(self._ledger, request, handle.id)
+                request.run_id = handle.id
+
+    async def _fill_batch(self, request: Request, item: Any, options: dict[str, Any]) -> None:
+        job = self._cluster.releases[0].job
+        callbacks = {name: job(name.rstrip("_")).envelope(item) for name in ("then", "catch", "finally_")}
+        first, second = (job(name).options(**options).envelope(item) for name in ("part1", "part2"))
+        with suppress(InterruptedError):
+            async with self._cluster.client.batch("import", **callbacks) as batch:
+                request.batch_id = batch.id
+                await batch.dispatch_many([first])
+                if request.number % 2:
+                    await batch.dispatch_many([second])
+                else:
+                    async with batch.batch("inner") as inner:
+                        await inner.dispatch_many([second])
+                if request.number % 3 == 0:  # The batch stays open until an operator seals it.
+                    raise InterruptedError
+
+    async def _schedule(self, request: Request, item: Any) -> None:
+        """Create a schedule that ticks at the next even minute, and a minute later."""
+        now = self._cluster.clock.now()
+        first = now + timedelta(minutes=2 - now.minute % 2)
+        cron = f"{first.minute},{first.minute + 1} {first.hour} {first.day} {first.month} *"
+        job = self._cluster.releases[0].job("scheduled").options(tenant=request.tenant)
+        overlap = ("allow", "queue")[request.number % 2]
+        schedule = aj.Schedule(request.key, job=job, payload=item, cron=cron, misfire="all", overlap=overlap)
+        await self._cluster.client.schedules.put(schedule)

@@ -1,0 +1,136 @@
+"""The processes of the simulated application, and the events that replace or break them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import AsyncExitStack
+from random import Random
+from typing import Any, Self
+
+import actorjobs as aj
+from actorjobs._model.lease import MIN_LEASE
+from tests.simulation.application import Release, get_release
+from tests.simulation.databases import Database
+from tests.simulation.service import Service
+from tests.support.fleet import Fleet, Host
+
+CONCURRENCY = 2
+SETTINGS = ("encryption", "fairness", "same_host", "third_worker")
+KEY = "A" * 43 + "="
+
+
+class Cluster(Fleet):
+    """A web process, which is number 0, and workers, which are numbered from 1."""
+
+    steps_per_lease = 6
+
+    def __init__(self, database: Database, service: Service, jobs: Collection[str], settings: Collection[str]) -> None:
+        self.database = database
+        self.service = service
+        self.settings = settings
+        self.workers: dict[int, Host] = {}
+        self.releases = dict.fromkeys(range(4 if "third_worker" in settings else 3), get_release(()))
+        """The release that each process runs."""
+        self._jobs = jobs
+        self._history = [self.releases[0]]
+        self._target = self.releases[0]
+        self._web = AsyncExitStack()
+        options = self._configure(self._target)
+        super().__init__(database.url, *options.pop("jobs"), same_host="same_host" in settings, **options)
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        await self._stack.enter_async_context(self._web)
+        await self.rollout()
+        return self
+
+    def _configure(self, release: Release) -> dict[str, Any]:
+        queue = aj.Queue(CONCURRENCY, fair_by="tenant" if "fairness" in self.settings else None)
+        return {
+            "jobs": [release.job(name) for name in self._jobs if release.has_job(name)],
+            "queues": dict.fromkeys(["default", release.queue], queue),
+            "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
+            "lease": MIN_LEASE,
+            "random": Random(0),
+        }
+
+    def _new_client(self, release: Release) -> aj.Runtime:
+        return aj.Runtime(store=self.database.url, clock=self.clock, **self._configure(release))
+
+    async def release(self, *changes: str) -> None:
+        """Build a release on top of the latest one. Processes adopt it when they restart."""
+        release = get_release(tuple(dict.fromkeys((*self._history[-1].changes, *changes))))
+        if "remove_job" in changes:
+            async with self._new_client(release).client() as client:
+                if (await client.check_pending()).incompatible:
+                    return
+        self._history.append(release)
+        self._target = release
+
+    @property
+    def latest(self) -> Release:
+        return self._history[-1]
+
+    async def rollback(self) -> None:
+        self._target = self._history[-2:][0]
+
+    async def rollout(self) -> None:
+        """Restart the outdated and stopped processes, one at a time."""
+        for number, release in reversed(self.releases.items()):
+            if release is not self._target or (number and number not in self.workers):
+                await self.restart(number)
+
+    async def restart(self, number: int) -> None:
+        self.releases[number] = self._target
+        if number == 0:
+            await self._web.aclose()
+            self.client = await self._web.enter_async_context(self._new_client(self._target).client())
+        else:
+            await self._stop(number)
+            self.workers[number] = await self.start(**self._configure(self._target))
+
+    async def stop(self) -> None:
+        for number in list(self.workers):
+            await self._stop(number)
+
+    async def _stop(self, number: int) -> None:
+        host = self.workers.pop(number, None)
+        if host is not None and host.is_healthy:
+            await host.close()
+            self.hosts.remove(host)
+        elif host is not None and not host.is_killed:
+            host.kill()
+
+    async def kill(self, number: int) -> None:
+        self._break(number, Host.kill)
+
+    async def freeze(self, number: int, seconds: int) -> None:
+        self._break(number, Host.freeze, Host.thaw, seconds)
+
+    async def partition(self, number: int, seconds: int) -> None:
+        self._break(number, Host.disconnect, Host.reconnect, seconds)
+
+    async def store_outage(self, seconds: int) -> None:
+        for number in self.workers:
+            await self.partition(number, seconds)
+
+    def _break(
+        self, number: int, fault: Callable[[Host], None], repair: Callable[[Host], None] | None = None, seconds: int = 0
+    ) -> None:
+        host = self.workers.get(number)
+        if host is None or not host.is_healthy:
+            return
+        self.service.ledger.doubt(host)
+        fault(host)
+        if repair is not None:
+            self.clock.call_later(seconds, lambda: host.is_killed or repair(host))
+
+    async def supervise(self) -> None:
+        """Replace the workers that were killed."""
+        for number in self.releases:
+            while number in self.workers and self.workers[number].is_killed:
+                await self.restart(number)
+
+    async def roll_forward(self) -> None:
+        self._target = self.latest
+        await self.rollout()

@@ -1,0 +1,117 @@
+"""The databases on which scenarios run, including the application's own table."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import asynccontextmanager
+from functools import partial
+from inspect import isawaitable
+from typing import Any, TypeVar
+
+import pytest
+from sqlalchemy import Connection, make_url, select
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from actorjobs._store import Store
+from actorjobs._store.backends.sqlite import database as sqlite
+from actorjobs._store.schema.tables import metadata
+from actorjobs._store.sql.migrate import upgrade
+from tests.simulation.determinism import run_deterministically
+from tests.store.databases import admin_engine
+
+T = TypeVar("T")
+
+
+class Base(DeclarativeBase): ...
+
+
+class Row(Base):
+    """A row that a handler writes in its own transaction."""
+
+    __tablename__ = "simulated_rows"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    number: Mapped[int]
+    part: Mapped[int]
+
+
+class Sqlite:
+    """An in-memory database, whose one connection all runtimes share.
+
+    Transactions cannot interleave, because none of them yields to the event loop.
+    """
+
+    url = "sqlite://"
+
+    def __init__(self) -> None:
+        self._engine = sqlite._create_engine(make_url(self.url), 0, durable=False)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sqlite3.dbapi2, "connect", partial(sqlite3.connect, cached_statements=2000))
+            with self._engine.begin() as connection:
+                upgrade(connection)
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        with self._engine.begin() as connection:
+            _reset(connection)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sqlite, "_create_engine", lambda *_, **__: self._engine)
+            patch.setattr(sqlite.SqliteDatabase, "close", _skip)
+            patch.setattr(Store, "check_schema", _skip)
+            return run_deterministically(main)
+
+    @asynccontextmanager
+    async def session(self) -> AsyncGenerator[Session]:
+        with Session(self._engine) as session:
+            yield session
+
+    def close(self) -> None:
+        self._engine.dispose()
+
+
+class Server:
+    """A migrated database on a server. Transactions race, so replays may differ."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run(self._run(main))
+
+    async def _run(self, main: Coroutine[Any, Any, T]) -> T:
+        self._engine = admin_engine(self.url)
+        try:
+            async with self._engine.begin() as connection:
+                await connection.run_sync(_reset)
+            return await main
+        finally:
+            await self._engine.dispose()
+
+    def session(self) -> AsyncSession:
+        return AsyncSession(self._engine)
+
+
+Database = Sqlite | Server
+
+
+async def commit(session: Session | AsyncSession) -> None:
+    await _resolve(session.commit())
+
+
+async def read_parts(database: Database, number: int) -> list[int]:
+    async with database.session() as session:
+        return sorted(await _resolve(session.scalars(select(Row.part).where(Row.number == number))))
+
+
+async def _resolve(result: Any) -> Any:
+    return await result if isawaitable(result) else result
+
+
+async def _skip(*_args: object, **_kwargs: object) -> None: ...
+
+
+def _reset(connection: Connection) -> None:
+    Base.metadata.create_all(connection)
+    for table in (*metadata.tables, Row.__tablename__):
+        connection.exec_driver_sql(f"DELETE FROM {table}")

@@ -1,0 +1,74 @@
+"""The kinds of request that the application serves, and the effects that each must have."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+ATTEMPTS = 2
+CENTS = 500
+
+# These durations are in seconds.
+BACKOFF = 10
+DEADLINE = 150
+EXPIRY = 90
+LATENCY = 3
+RATE_PERIOD = 30
+SLEEP = 100
+SNOOZE = 70
+RETENTION = 7 * 86400
+
+
+class Kind(NamedTuple):
+    jobs: tuple[str, ...]
+    effects: tuple[str, ...]
+
+
+def _kind(jobs: str, effects: str | None = None) -> Kind:
+    return Kind(tuple(jobs.split()), tuple((effects or jobs).split()))
+
+
+SAGAS = ("saga", "deadline")
+"""The orders that refund their charge if they cannot ship."""
+ORDERS = (*SAGAS, "order")
+ORDERED = ("ordered", "held")
+UNIQUE = ("unique", "latest", "throttled")
+"""The kinds in which one request's run may do the work of another."""
+TRANSACTIONAL = ("completed", "recorded", "checkpointed")
+KEYED = ("plain", "chain", "agent", "completed", "subscription", *ORDERS)
+"""The kinds that are dispatched with an idempotency key."""
+DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced")
+
+_SIMPLE = ("plain", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
+
+KINDS = {
+    **{name: _kind(name) for name in (*_SIMPLE, *UNIQUE, *ORDERED, *TRANSACTIONAL, "paced", "resubmitted")},
+    **{name: _kind(f"{name} pack", "charge receipt pack ship") for name in ORDERS},
+    "chunked": _kind("chunked followup"),
+    "chain": _kind("link1 link2 link3"),
+    "after": _kind("left right join"),
+    "batch": _kind("part1 part2 then catch finally", "part1 part2 then finally"),
+    "scheduled": _kind("scheduled", "tick1 tick2"),
+    "promoted": _kind("promoted", "reserve confirm"),
+    "subscription": _kind("subscription", "month1 month2"),
+    "agent": _kind("agent", "tool reply"),
+}
+
+PREREQUISITES = {
+    "link2": ["link1"],
+    "link3": ["link2"],
+    "join": ["left", "right"],
+    "then": ["part1", "part2"],
+    "ship": ["charge", "pack"],
+}
+SLEEPS = {"pack": "charge", "month2": "month1", "reply": "tool"}
+"""The effects that follow another effect and a sleep."""
+
+UPCASTS = ("rename_field", "use_cents")
+CHANGES = {
+    **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "move_queue"), tuple(KINDS)),
+    "add_step": ORDERS,
+    "make_durable": ("promoted",),
+    "upgrade_model": ("agent",),
+    "remove_job": ("retired",),
+}
+"""The changes that a release can make, and the kinds that they affect."""

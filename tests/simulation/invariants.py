@@ -1,0 +1,180 @@
+"""The guarantees in docs/explanation/guarantees.md, checked against the ledger.
+
+Every exception here must be published on that page. Add one only if a user would agree
+with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+
+import actorjobs as aj
+from tests.simulation.features import (
+    ATTEMPTS,
+    CENTS,
+    DEADLINE,
+    DURABLE,
+    EXPIRY,
+    KINDS,
+    ORDERED,
+    PREREQUISITES,
+    RATE_PERIOD,
+    SAGAS,
+    SLEEP,
+    SLEEPS,
+    TRANSACTIONAL,
+    UNIQUE,
+)
+from tests.simulation.ledger import Call, Ledger, Request, Violation
+
+INVARIANTS = (
+    *("progress", "delivery", "idempotency", "durability", "payload", "tenant", "transactions", "streams"),
+    *("uniqueness", "freshness", "order", "concurrency", "rate", "pause"),
+    *("delay", "sleep", "expiry", "deadline", "dependencies"),
+    *("cancellation", "compensation", "restart", "retries", "advice", "privacy", "errors"),
+)
+TOLERANCE = 0.01
+"""Seconds by which two clock readings may differ, because nearby timers fire together."""
+
+Checks = Iterator[tuple[str, object]]
+"""Pairs of an invariant and whether it holds."""
+
+
+def expect(ledger: Ledger, holds: object, invariant: str, request: Request, detail: object) -> None:
+    assert invariant in INVARIANTS
+    if not holds:
+        ledger.violations.append(Violation(invariant, request.kind, f"request {request.number}: {detail}"))
+
+
+def check_call(ledger: Ledger, call: Call) -> None:
+    """Check a call before it is added to the ledger."""
+    for invariant, holds in (*_check_effect(ledger, call), *_check_time(call), *_check_limits(ledger, call)):
+        expect(ledger, holds, invariant, call.request, f"{call.effect} at {call.at:.0f} s")
+
+
+def _check_effect(ledger: Ledger, call: Call) -> Checks:
+    request, effect, done = call.request, call.effect, call.request.effects
+    yield "payload", call.cents == CENTS
+    yield "tenant", call.tenant == request.tenant
+    yield "cancellation", call.run_id not in ledger.stopped or effect in ("refund", "audit") or _was_cut_off(call)
+    if call.outcome == "applied" and effect == "refund":
+        yield "idempotency", done["refund"] < done["charge"]
+    elif call.outcome == "applied" and effect not in ("finally", "manual"):
+        yield "idempotency", done[effect] <= done["refund"]
+    if effect == "ship":
+        yield "restart", done["charge"] > done["refund"]
+    # An attempt of these kinds can still fail after the call.
+    if request.kind not in ("chunked", *TRANSACTIONAL) and "from_step" not in request.asked:
+        earlier = [old for old in request.calls if (old.run_id, old.effect) == (call.run_id, effect)]
+        yield "durability", not any(old.is_confirmed and (old.is_step or effect != "reserve") for old in earlier)
+    for needed in PREREQUISITES.get(effect, ()):
+        waivers = {"delete", "erase"} if effect == "then" else {"wake"}
+        yield "dependencies", done[needed] or request.asked & waivers
+
+
+def _was_cut_off(call: Call) -> bool:
+    earlier = [old for old in call.request.calls if (old.run_id, old.effect) == (call.run_id, call.effect)]
+    return call.is_step and bool(earlier) and (earlier[-1].is_in_doubt or not earlier[-1].is_answered)
+
+
+def _check_time(call: Call) -> Checks:
+    request, asked = call.request, call.request.asked
+    age = call.at - request.at
+    if call.effect not in ("then", "catch", "finally") and not asked & {"wake", "replay", "resend"}:
+        yield "delay", age >= request.delay - TOLERANCE
+    if call.effect in SLEEPS and "wake" not in asked:
+        start = min(old.at for old in request.calls if old.effect == SLEEPS[call.effect])
+        yield "sleep", call.at - start >= SLEEP - TOLERANCE
+    if request.kind == "expiring" and not (request.calls or request.restored_in):
+        yield "expiry", age <= EXPIRY + TOLERANCE
+    if request.kind == "deadline" and call.effect == "ship" and not (request.restored_in or "resend" in asked):
+        yield "deadline", age <= DEADLINE + TOLERANCE or _was_cut_off(call)
+
+
+def _check_limits(ledger: Ledger, call: Call) -> Checks:
+    # A frozen or disconnected worker loses its runs and their keys.
+    if call.is_in_doubt:
+        return
+    active = [old for old in ledger.calls if old.ended_at is None and not old.is_in_doubt]
+    if call.effect in ("limited", "latest", *ORDERED):
+        yield "concurrency", not any(old.request in ledger.peers(call.request) for old in active)
+    if call.effect in ("rated", "paced"):
+        yield "rate", all(call.at - old.at >= RATE_PERIOD - TOLERANCE for old in ledger.calls if old.job == call.job)
+    for scope in call.scopes if call.start is call else ():
+        yield "pause", scope not in ledger.paused
+        if since := ledger.limited.get(scope):
+            yield "concurrency", not any(scope in old.scopes and old.start.turn > since for old in active)
+
+
+def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
+    """Check that a dispatch has returned the run of any duplicate that is still waiting."""
+    duplicates = {"unique": ledger.peers(request), "latest": ledger.peers(request), "distinct": [request]}
+    for other in duplicates.get(request.kind, ()):
+        is_waiting = other.asked <= {"resend"} and all(call.run_id != other.run_id for call in ledger.calls)
+        holds = other.run_id in (None, run_id) or not is_waiting
+        expect(ledger, holds, "uniqueness", request, f"duplicates request {other.number}")
+
+
+def check_dead_letter(ledger: Ledger, request: Request, run: aj.Run) -> None:
+    """Check that a dead letter has had its tries."""
+    calls = [call for call in ledger.calls if call.run_id == run.id]
+    if request.kind == "resubmitted":
+        expect(ledger, len(calls) >= run.failures, "retries", request, "a retry called nothing")
+    elif request.kind not in DURABLE and "wake" not in request.asked and run.reason != "poison":
+        own = [call for call in calls if call.outcome == "failed" or request.kind != "chunked"]
+        expect(ledger, len(own) >= ATTEMPTS, "retries", request, f"{run.job} had {len(own)} tries ({run.reason})")
+
+
+def check_outcome(ledger: Ledger, request: Request) -> None:
+    """Check a request after all faults have ended and the dead letters have been retried."""
+    done, peers = request.effects, ledger.peers(request)
+    missing = [effect for effect in KINDS[request.kind].effects if not done[effect]]
+    if request.kind in UNIQUE:
+        substitutes = [peer for peer in peers if peer.number >= request.number or peer.run_id == request.run_id]
+        missing = [] if any(peer.effects for peer in substitutes) else missing
+    expect(ledger, not missing or not is_wanted(request), "delivery", request, f"missing {missing}")
+    if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", "delete", "erase"}:
+        expect(ledger, done["charge"] == done["refund"], "compensation", request, dict(done))
+    for first, second in combinations([call for call in ledger.calls if call.request in peers], 2):
+        if second.request is not request or first.request.number <= request.number:
+            continue
+        if request.kind == "latest" and first.outcome == second.outcome == "applied":
+            expect(ledger, "replay" in request.asked, "freshness", request, f"overwrote {first.request.number}")
+        if request.kind in ORDERED:
+            expect(ledger, _may_overtake(first, second), "order", request, f"overtaken by {first.request.number}")
+
+
+def is_wanted(request: Request) -> bool:
+    # A chain link that an operator starts early has no input.
+    lacks_input = request.kind == "chain" and "wake" in request.asked
+    return not (request.withdrawn or lacks_input or request.kind == "deadline")
+
+
+def _may_overtake(later: Call, earlier: Call) -> bool:
+    """Return whether the earlier request was out of the order when the later one started."""
+
+    def restored_in(call: Call) -> int:
+        return max((turn for turn in call.request.restored_in if turn <= call.turn), default=0)
+
+    started_in = min(call.turn for call in later.request.calls if call.turn >= restored_in(later))
+    has_left = earlier.request.kind == "ordered" or "cancel" in earlier.request.asked
+    return has_left and restored_in(earlier) > started_in
+
+
+def check_rows(ledger: Ledger, request: Request, parts: list[int]) -> None:
+    """Check the rows that a request has written to the application's table."""
+    if request.kind == "checkpointed":  # The work after the last checkpoint may be repeated.
+        holds = set(parts) == {0, 1} or not is_wanted(request)
+    else:
+        holds = parts == [0] or not (parts or is_wanted(request))
+    expect(ledger, holds, "transactions", request, f"wrote {parts}")
+
+
+def check_stream(ledger: Ledger, request: Request, run: aj.Run, entries: list[aj.StreamEntry]) -> None:
+    kept: list[aj.StreamEntry] = []
+    for entry in entries:
+        kept = [old for old in kept if old.id <= entry.keep_through] if entry.is_reset else [*kept, entry]
+    values = [entry.value for entry in kept]
+    attempt = max(call.attempt for call in request.calls if call.run_id == run.id)
+    expect(ledger, values == ["first", attempt, "last"], "streams", request, values)

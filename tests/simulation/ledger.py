@@ -1,0 +1,124 @@
+"""What people requested, and what an external service saw."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from tests.support.fleet import Host
+
+Scope = tuple[Literal["job", "queue", "tenant"], str]
+
+
+class Violation(NamedTuple):
+    invariant: str
+    kind: str
+    detail: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.invariant}/{self.kind}"
+
+
+@dataclass(eq=False)
+class Request:
+    """Something that a client asked for, and what operators have asked for since."""
+
+    number: int
+    kind: str
+    account: int
+    at: float
+    delay: float
+    calls: list[Call] = field(default_factory=list)
+    run_id: str | None = None
+    """The run that the dispatch returned, which duplicates share."""
+    batch_id: str | None = None
+    asked: set[str] = field(default_factory=set)
+    """The verbs that were applied to any of its runs."""
+    withdrawn: set[str] = field(default_factory=set)
+    """The jobs that an operator no longer wants to be performed."""
+    restored_in: list[int] = field(default_factory=list)
+    """The turns in which one of its runs was retried or replayed."""
+
+    @property
+    def email(self) -> str:
+        return f"user{self.number}@example.org"
+
+    @property
+    def tenant(self) -> str:
+        return f"tenant{self.account}"
+
+    @property
+    def key(self) -> str:
+        return f"request-{self.number}"
+
+    @property
+    def effects(self) -> Counter[str]:
+        return Counter(call.effect for call in self.calls if call.outcome == "applied")
+
+
+@dataclass(eq=False)
+class Call:
+    """A call from a handler to the external service."""
+
+    effect: str
+    request: Request
+    cents: int
+    job: str
+    queue: str
+    tenant: str | None
+    run_id: str
+    attempt: int
+    host: Host
+    at: float
+    turn: int
+    is_step: bool
+    start: Call = field(init=False)
+    """The first call of the same attempt or chunk."""
+    outcome: Literal["applied", "duplicate", "failed", "busy"] = "applied"
+    ended_at: float | None = None
+    is_answered: bool = False
+    is_in_doubt: bool = False
+    """Whether its worker had a fault before it could record the answer."""
+
+    @property
+    def scopes(self) -> list[Scope]:
+        return [("job", self.job), ("queue", self.queue), ("tenant", self.tenant or "")]
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.outcome in ("applied", "duplicate") and self.is_answered and not self.is_in_doubt
+
+    def __str__(self) -> str:
+        attempt = f"run {self.run_id[-4:]}/{self.attempt}"
+        notes = ", cut off" * (not self.is_answered) + ", in doubt" * self.is_in_doubt
+        return f"{self.at:.3f} s: request {self.request.number}, {attempt}: {self.effect} {self.outcome}{notes}"
+
+
+@dataclass
+class Ledger:
+    """Everything that the invariants may refer to."""
+
+    turn: int = 0
+    """The number of the current event."""
+    requests: dict[int, Request] = field(default_factory=dict)
+    calls: list[Call] = field(default_factory=list)
+    paused: set[Scope] = field(default_factory=set)
+    limited: dict[Scope, int] = field(default_factory=dict)
+    """The turn in which an operator limited each scope to one run at a time."""
+    stopped: set[str] = field(default_factory=set)
+    """The runs that were canceled while they waited."""
+    violations: list[Violation] = field(default_factory=list)
+    trace: list[object] = field(default_factory=list)
+    """The events, commands, and calls, for a person to read."""
+
+    def peers(self, request: Request) -> list[Request]:
+        """Return the requests with the same key as this one, including itself."""
+        key = request.kind, request.account
+        return [other for other in self.requests.values() if (other.kind, other.account) == key]
+
+    def doubt(self, host: Host) -> None:
+        """Mark the calls whose answers a failing worker may not have recorded."""
+        for call in self.calls:
+            call.is_in_doubt |= call.host is host and call.ended_at in (None, host.clock.monotonic())
