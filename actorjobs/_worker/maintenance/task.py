@@ -115,6 +115,8 @@ class Maintenance:
             elapsed = now - self._last_run.get(task.name, self._created_at)
             if task.virtual_interval is None or elapsed < task.virtual_interval:
                 continue
+            if task.on_demand and not (task.stops_virtual_clock or self.may_have_work(task.name)):
+                continue
             self._last_run[task.name] = now
             try:
                 while (delay := await self._run(task)) is True:
