@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from random import Random
 from typing import Any, Self
 
@@ -34,6 +35,7 @@ class Cluster(Fleet):
         self._jobs = jobs
         self._history = [self.releases[0]]
         self._target = self.releases[0]
+        self._polled: dict[Host, tuple[float, int | None]] = {}
         self._web = AsyncExitStack()
         options = self._configure(self._target)
         super().__init__(database.url, *options.pop("jobs"), same_host="same_host" in settings, **options)
@@ -53,6 +55,14 @@ class Cluster(Fleet):
             "lease": MIN_LEASE,
             "random": Random(0),
         }
+
+    async def _settle_host(self, host: Host, check_for_work: bool) -> None:
+        """Skip a worker's poll if neither the time nor the database has changed since its last one."""
+        now, revision = self.clock.monotonic(), self.database.revision
+        check_for_work &= revision is None or self._polled.get(host) != (now, revision)
+        await host.settle(check_for_work)
+        if check_for_work:
+            self._polled[host] = now, self.database.revision
 
     def _new_client(self, release: Release) -> aj.Runtime:
         return aj.Runtime(store=self.database.url, clock=self.clock, **self._configure(release))
@@ -88,6 +98,7 @@ class Cluster(Fleet):
         else:
             await self._stop(number)
             self.workers[number] = await self.start(**self._configure(self._target))
+            _pace_maintenance(self.workers[number], has_schedules="scheduled" in self._jobs)
 
     async def stop(self) -> None:
         for number in list(self.workers):
@@ -134,3 +145,14 @@ class Cluster(Fleet):
     async def roll_forward(self) -> None:
         self._target = self.latest
         await self.rollout()
+
+
+def _pace_maintenance(host: Host, *, has_schedules: bool) -> None:
+    """Run maintenance as in production, because running it after every event is slow."""
+    worker = host.runtime._session.worker
+    assert worker is not None
+    changes: dict[str, Any] = {
+        "rescue": {"virtual_interval": host.lease.timing.rescue_interval},
+        "schedules": {"stops_virtual_clock": has_schedules},
+    }
+    worker.maintenance._tasks = [replace(task, **changes.get(task.name, {})) for task in worker.maintenance._tasks]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncGenerator, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from inspect import isawaitable
 from typing import Any, TypeVar
@@ -49,8 +49,23 @@ class Sqlite:
         self._engine = sqlite._create_engine(make_url(self.url), 0, durable=False)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sqlite3.dbapi2, "connect", partial(sqlite3.connect, cached_statements=2000))
-            with self._engine.begin() as connection:
-                upgrade(connection)
+            self._connection = self._engine.connect()
+        self._raw: Any = self._connection.connection.driver_connection
+        upgrade(self._connection)
+        self._raw.commit()
+        vars(self._engine).update(begin=self._begin)
+
+    @contextmanager
+    def _begin(self) -> Generator[Connection]:
+        """Begin a transaction in the driver, which is much faster than in SQLAlchemy."""
+        self._raw.execute("BEGIN")
+        with self._raw:
+            yield self._connection
+
+    @property
+    def revision(self) -> int:
+        """A number that changes with every write."""
+        return self._raw.total_changes
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         with self._engine.begin() as connection:
@@ -67,11 +82,14 @@ class Sqlite:
             yield session
 
     def close(self) -> None:
+        self._connection.close()
         self._engine.dispose()
 
 
 class Server:
     """A migrated database on a server. Transactions race, so replays may differ."""
+
+    revision = None
 
     def __init__(self, url: str) -> None:
         self.url = url

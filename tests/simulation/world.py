@@ -94,7 +94,7 @@ class World:
             await self._perform(("advance", HEALING_SECONDS))
             runs = await self._operator.list_runs()
             failed = [run for run in runs if run.state in ("dead_lettered", "expired") and not run.replayed_as]
-            if not (failed and rounds_left):
+            if not rounds_left or (not failed and all(run.finished_at for run in runs)):
                 break
             self._ledger.turn += 1
             for run in failed:

@@ -205,10 +205,13 @@ class Fleet:
         while True:
             before = self._count_attempts()
             for host in self.hosts:
-                await host.settle(check_for_work)
+                await self._settle_host(host, check_for_work)
             if self._count_attempts() == before:
                 return
             check_for_work = True
+
+    async def _settle_host(self, host: Host, check_for_work: bool) -> None:
+        await host.settle(check_for_work)
 
     def _count_attempts(self) -> int:
         pools = (pool for host in self.hosts if host.runtime.is_open for pool in host.runtime.statistics().values())
