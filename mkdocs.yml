@@ -172,6 +172,7 @@ nav:
       - docs/explanation/concepts.md
       - docs/explanation/actor-model.md
       - docs/explanation/delivery.md
+      - docs/explanation/guarantees.md
       - docs/explanation/fault-tolerance.md
       - docs/explanation/threat-model.md
       - docs/explanation/comparison.md

@@ -29,3 +29,21 @@ jobs:
         env:
           UV_PYTHON_BIN_DIR: /usr/local/bin
       - run: scripts/test --all
+
+  simulation:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - name: Explore new seeds on SQLite
+        run: make simulate ARGS="--seed $(date +%Y%m%d)0000 --count 5000"
+      - name: Explore new seeds on PostgreSQL
+        run: |
+          scripts/services up postgres
+          eval "$(scripts/services env)"
+          make simulate ARGS="--seed $(date +%Y%m%d)5000 --count 300 --server $ACTORJOBS_TEST_POSTGRES_URL"

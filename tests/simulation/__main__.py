@@ -72,6 +72,7 @@ def main() -> bool:
     options = parser.parse_args()
     logging.getLogger().addHandler(logging.NullHandler())
     gc.freeze()
+    gc.set_threshold(50_000)  # Most objects live for one scenario.
     with pytest.MonkeyPatch.context() as patch:
         share_compiled_statements(patch)
         cache_startup_work(patch)

@@ -76,7 +76,9 @@ class Release:
 
     def item(self, request: Request) -> Any:
         amount = CENTS // self._model.cents_per_unit
-        return self._model(number=request.number, email=request.email, amount=amount, **{self._account: request.account})
+        return self._model(
+            number=request.number, email=request.email, amount=amount, **{self._account: request.account}
+        )
 
     def _upcast(self, payload: dict[str, Any], version: int) -> dict[str, Any]:
         for change in self._upcasts[version - 1 :]:
@@ -130,7 +132,7 @@ class Release:
         return perform
 
     def _plain_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
-        Item = self._model  # noqa: N806
+        Item = self._model
 
         def sync(item: Item, ctx: aj.JobContext) -> None:
             get_service().call_sync(name, item, ctx)
@@ -182,7 +184,7 @@ class Release:
         return handlers
 
     def _durable_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
-        Item = self._model  # noqa: N806
+        Item = self._model
 
         async def order(item: Item, ctx: aj.DurableContext) -> None:
             if "add_step" in self.changes:

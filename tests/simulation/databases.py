@@ -51,6 +51,7 @@ class Sqlite:
             patch.setattr(sqlite3.dbapi2, "connect", partial(sqlite3.connect, cached_statements=2000))
             self._connection = self._engine.connect()
         self._raw: Any = self._connection.connection.driver_connection
+        self._connection.begin()
         upgrade(self._connection)
         self._raw.commit()
         vars(self._engine).update(begin=self._begin)

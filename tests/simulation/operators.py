@@ -56,7 +56,9 @@ class Operator:
     def request_of(self, run: aj.Run) -> Request:
         return self._ledger.requests[run.payload["number"]]
 
-    async def _choose(self, states: Sequence[str], number: int, index: int, *, superseded: bool = False) -> aj.Run | None:
+    async def _choose(
+        self, states: Sequence[str], number: int, index: int, *, superseded: bool = False
+    ) -> aj.Run | None:
         """Return a run of the request, or of the nearest request that has one."""
         # Replaying a superseded run would ask for a second copy of its work.
         runs = [run for run in await self.list_runs(state=states) if superseded or not run.replayed_as]
@@ -64,7 +66,9 @@ class Operator:
         runs = [run for run in runs if self.request_of(run) is nearest]
         return runs[index % len(runs)] if runs else None
 
-    async def _apply(self, verb: str, runs: Sequence[aj.Run], command: Callable[[], Awaitable[Any]]) -> Exception | None:
+    async def _apply(
+        self, verb: str, runs: Sequence[aj.Run], command: Callable[[], Awaitable[Any]]
+    ) -> Exception | None:
         """Run a command that selects these runs, and return its refusal, if any."""
         ledger = self._ledger
         if not runs:
@@ -159,7 +163,7 @@ class Operator:
         commands = [shlex.split(text) for text in COMMAND.findall(" ".join(explanation.reasons))]
         commands = [command for command in commands if command[1] in verbs]
         if not commands:
-            return
+            return None
         group, verb, *arguments = command = commands[index % len(commands)]
         run = explanation.run
         if group == "batches":
@@ -226,7 +230,9 @@ class Operator:
         if request := self._ledger.requests.get(number):
             text = str([record async for record in self._api.privacy.export(f"payload.email={request.email}")])
             others = [other.email for other in self._ledger.requests.values() if other is not request]
-            expect(self._ledger, not any(email in text for email in others), "privacy", request, "exported other people")
+            expect(
+                self._ledger, not any(email in text for email in others), "privacy", request, "exported other people"
+            )
 
     # Settings
 

@@ -43,7 +43,9 @@ class _Generator:
     def generate(self) -> Scenario:
         random, pick = self._random, self._pick
         verbs = ["dispatch", "dispatch", "advance", "advance", "advance", "outage", "recover", "bulk", "bulk"]
-        verbs += random.sample(RUN_ACTIONS, 3) + random.sample(OTHER_ACTIONS, 2) + random.sample(FAULTS, pick(0, 0, 1, 2))
+        verbs += (
+            random.sample(RUN_ACTIONS, 3) + random.sample(OTHER_ACTIONS, 2) + random.sample(FAULTS, pick(0, 0, 1, 2))
+        )
         verbs += pick([], [], ["release", "release"], ["release", "release", "rollback", "restart"])
         verbs += ["resume"] * ("pause" in verbs) + ["rollout"] * ("stop" in verbs)
         verbs += ["resend"] * self._has(*KEYED, "distinct") + ["approve"] * 2 * self._has(*ORDERS)
@@ -94,7 +96,9 @@ class _Generator:
             **dict.fromkeys(["delete", "dismiss", "explain"], (run,)),
             **dict.fromkeys(["erase", "export", "resend", "approve"], ([number],)),
             **dict.fromkeys(["freeze", "partition"], ((1, 1), (1, 6), (2, 6))),
-            **dict.fromkeys(["pause", "limit"], (("job", job), ("job", job), ("queue", "default"), ("tenant", "tenant0"))),
+            **dict.fromkeys(
+                ["pause", "limit"], (("job", job), ("job", job), ("queue", "default"), ("tenant", "tenant0"))
+            ),
         }
         return pick(*arguments.get(verb, [()]))
 

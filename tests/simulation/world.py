@@ -106,7 +106,9 @@ class World:
         for run in runs:
             request = self._operator.request_of(run)
             error = run.errors[-1].message if run.errors and run.state != "succeeded" else ""
-            ledger.trace.append(f"= request {request.number}, run {run.id[-4:]}: {run.job} {run.state.value} {run.reason or ''} {error}")
+            ledger.trace.append(
+                f"= request {request.number}, run {run.id[-4:]}: {run.job} {run.state.value} {run.reason or ''} {error}"
+            )
             if run.finished_at is None and self._cluster.latest.has_job(request.kind):
                 lacks_input = request.kind == "chain" and "wake" in request.asked
                 expect(ledger, lacks_input, "progress", request, " ".join((await api.runs.explain(run.id)).reasons))

@@ -11,7 +11,7 @@ from typing import TypeAlias, TypeVar
 
 from hypothesis import strategies as st
 
-from tests.simulation.reference import Batch, Callbacks, Reference, Run
+from tests.models.reference import Batch, Callbacks, Reference, Run
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
-from tests.protocol.protocol import Run, State, World, steps
+from tests.models.protocol import Run, State, World, steps
 
 STARTED_EARLY = "a run was started before it was due"
 STARTED_TWICE = "a running run was started"

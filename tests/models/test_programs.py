@@ -24,8 +24,8 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import UnblockResult
 from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker
-from tests.simulation.programs import Numbers, Writer, format_program, programs
-from tests.simulation.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
+from tests.models.programs import Numbers, Writer, format_program, programs
+from tests.models.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
 BATCH_SIZE = 50
 PROGRAMS = int(os.environ.get("ACTORJOBS_PROGRAMS", "300"))

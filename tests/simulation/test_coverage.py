@@ -1,0 +1,95 @@
+"""Every option and admin action is simulated, or is listed here with a reason."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from actorjobs import admin
+from tests.simulation.application import get_release
+from tests.simulation.databases import Sqlite
+from tests.simulation.features import CHANGES, KINDS
+from tests.simulation.invariants import INVARIANTS
+from tests.simulation.scenarios import generate, parse_scenario
+from tests.simulation.world import simulate
+
+NOT_SIMULATED = {
+    "Affects only how a run is displayed, found, or traced.": "title display_fields tags meta trace",
+    "Rejects a value without reading any state.": "max_size",
+    "A child process can share neither the ledger nor the virtual clock.": "isolation",
+    "Only reads.": """
+        Runs.attempts Runs.count_by_state Runs.counts Runs.events Runs.find Runs.history Runs.logs Runs.messages
+        Runs.progress Runs.statuses Runs.tail Runs.wait Batches.events Batches.list Limits.list Queues.list
+        Schedules.get Schedules.list Privacy.find Errors.get Audit.list Audit.export
+    """,
+    "Changes only the audit log.": "Audit.purge Audit.record",
+    "Calls Runs.send from a thread.": "Runs.send_sync",
+}
+APIS = (
+    admin.Runs,
+    admin.Batches,
+    admin.Limits,
+    admin.Queues,
+    admin.Schedules,
+    admin.Privacy,
+    admin.Errors,
+    admin.Audit,
+)
+TOURS = (
+    "; ".join(f"dispatch {kind} {number} 0 1" for number, kind in enumerate(KINDS, 1)),
+    "dispatch plain 1; release rename_jobs rename_field; rollout; export 1; erase 1",
+    "stop; dispatch plain 1; reschedule 1; cancel 1; retry 1 0 from_step; cancel 1; replay 1; delete 1",
+    "outage 1; dispatch plain 1; bulk reschedule; replay_errors; bulk cancel; bulk retry; explain 1; bulk delete",
+    "stop; dispatch batch 1; batch 1 cancel; batch 1 retry",
+    "dispatch scheduled 1; schedule 1 pause; schedule 1 resume; schedule 1 run_now; schedule 1 delete",
+    "dispatch plain 1; pause queue default; pause job plain; limit tenant tenant0; scale 1",
+)
+
+
+@pytest.mark.slow
+def test_every_option_and_action_is_simulated(database: Sqlite, monkeypatch: pytest.MonkeyPatch) -> None:
+    used: set[str] = set()
+
+    def spy(owner: Any, name: str, describe: Callable[[dict[str, Any]], Iterable[str]]) -> None:
+        function = getattr(owner, name)
+
+        @wraps(function)
+        def record(*args: Any, **kwargs: Any) -> Any:
+            used.update(describe(kwargs))
+            return function(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, record)
+
+    expected = {*aj.JobOptions.__annotations__, *aj.Options.__annotations__, "chunk"}
+    for owner, name in ((aj, "job"), (type(get_release(()).job("plain")), "options")):
+        spy(owner, name, lambda options: (option for option, value in options.items() if value not in (None, [])))
+    for api in APIS:
+        for name, _ in inspect.getmembers(api, inspect.isfunction):
+            if not name.startswith("_"):
+                expected.add(action := f"{api.__name__}.{name}")
+                spy(api, name, lambda _, action=action: [action])
+    get_release.cache_clear()
+    for tour in TOURS:
+        assert simulate(database, parse_scenario(tour)).violations == []
+
+    listed = set(" ".join(NOT_SIMULATED.values()).split())
+    assert expected - used - listed == set()
+    assert listed <= expected
+
+
+def test_seeds_use_every_kind_change_and_action() -> None:
+    generated = {word for seed in range(400) for event in generate(seed) for word in event}
+    toured = {word for tour in TOURS for event in parse_scenario(tour) for word in event if isinstance(word, str)}
+    assert {*toured, *KINDS, *CHANGES} <= generated
+
+
+def test_every_invariant_is_published() -> None:
+    page = (Path(__file__).parents[2] / "docs/explanation/guarantees.md").read_text()
+    assert sorted(re.findall(r"^\| \*\*(\w+)\*\*", page.lower(), re.MULTILINE)) == sorted(INVARIANTS)

@@ -1,0 +1,80 @@
+"""Fixed scenarios and seeds. `make simulate` explores new ones."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.__main__ import minimize, open_database
+from tests.simulation.databases import Database, Sqlite
+from tests.simulation.scenarios import Scenario, generate, parse_scenario
+from tests.simulation.world import simulate
+
+SCENARIOS = {
+    "renamed job": "dispatch plain 1; release rename_jobs add_field; restart 0; resend 1",
+    "chain across an upcast": "dispatch chain 1 0 80; release use_cents; rollout",
+    "refunded order": "outage bug; dispatch saga 1; approve 1; advance 120; recover; bulk retry",
+    "replayed key": "outage ordered; dispatch ordered 1; dispatch ordered 2; advance 40; stop; replay 2; replay 1",
+    "rolled-back step": "outage commit; dispatch recorded 1",
+    "erased chunk member": "outage 1; dispatch chunked 1; dispatch chunked 2; advance 4; export 2; erase 1",
+    "delayed retry": "outage 1; dispatch plain 1 0 80; advance 120; explain 1",
+    "crashed refund": "dispatch saga 1; release add_step; restart 1; crash refund; cancel 1",
+}
+"""A scenario for each of the main guarantees."""
+
+REGRESSIONS: dict[str, str] = {}
+"""The shrunk scenarios of faults that random search has found."""
+
+
+def check(database: Database, scenario: Scenario) -> None:
+    ledger = simulate(database, scenario)
+    assert ledger.violations == [], "\n".join(map(str, ledger.trace))
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario(database: Sqlite, name: str) -> None:
+    check(database, parse_scenario(SCENARIOS[name]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_regression(database: Sqlite, name: str) -> None:
+    check(database, parse_scenario(REGRESSIONS[name]))
+
+
+@pytest.mark.long
+def test_seeds(database: Sqlite) -> None:
+    for seed in range(200):
+        check(database, generate(seed))
+
+
+@pytest.mark.long
+def test_scenarios_on_a_server(any_server: str) -> None:
+    with open_database(any_server) as database:
+        for text in (SCENARIOS | REGRESSIONS).values():
+            check(database, parse_scenario(text))
+
+
+@pytest.mark.slow
+def test_seed_replays_exactly_in_another_process(database: Sqlite) -> None:
+    seed = next(seed for seed in range(1000) if {"freeze", "release", "slow"} <= {verb for verb, *_ in generate(seed)})
+    simulate(database, generate(seed + 1))  # An earlier scenario must leave no trace.
+    command = [sys.executable, "-m", "tests.simulation", "--replay", str(seed)]
+    environment = os.environ | {"PYTHONHASHSEED": "1"}
+    output = subprocess.check_output(command, cwd=Path(__file__).parents[2], env=environment, text=True)
+    assert output == "".join(f"{line}\n" for line in simulate(database, generate(seed)).trace)
+
+
+@pytest.mark.slow
+def test_planted_fault_is_found_and_shrunk(database: Sqlite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._engine.pool.Pool.apply_settings", lambda *_: None)
+    scenarios = (generate(seed, ["plain"]) for seed in range(1000))
+    pausing = (scenario for scenario in scenarios if ("pause", "queue", "default") in scenario)
+    failing = next(scenario for scenario in pausing if simulate(database, scenario).violations)
+    shrunk = minimize(database, failing, "pause/plain")
+    assert ("pause", "queue", "default") in shrunk
+    assert len(shrunk) <= 4
