@@ -131,7 +131,8 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
     done, peers = request.effects, ledger.peers(request)
     missing = [effect for effect in KINDS[request.kind].effects if not done[effect]]
     if request.kind in UNIQUE:
-        substitutes = [peer for peer in peers if peer.number >= request.number or peer.run_id == request.run_id]
+        later = [peer for peer in peers if peer.number >= request.number or peer.run_id == request.run_id]
+        substitutes = peers if request.kind == "throttled" else later
         missing = [] if any(peer.effects for peer in substitutes) else missing
     expect(ledger, not missing or not is_wanted(request), "delivery", request, f"missing {missing}")
     if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", "delete", "erase"}:

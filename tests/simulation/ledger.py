@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from tests.simulation.features import UNIQUE
 from tests.support.fleet import Host
 
 Scope = tuple[Literal["job", "queue", "tenant"], str]
@@ -117,6 +118,16 @@ class Ledger:
         """Return the requests with the same key as this one, including itself."""
         key = request.kind, request.account
         return [other for other in self.requests.values() if (other.kind, other.account) == key]
+
+    def served_with(self, request: Request) -> list[Request]:
+        """Return the requests that rely on this one's run, including itself."""
+
+        def is_served(peer: Request) -> bool:
+            is_running = any(call.ended_at is None and not call.is_in_doubt for call in peer.calls)
+            is_superseded = request.kind == "latest" and peer.number < request.number and not is_running
+            return is_superseded or peer.run_id == request.run_id
+
+        return list(filter(is_served, self.peers(request))) if request.kind in UNIQUE else [request]
 
     def doubt(self, host: Host) -> None:
         """Mark the calls whose answers a failing worker may not have recorded."""

@@ -16,7 +16,7 @@ from typing import Any
 
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
-from tests.simulation.features import LATENCY, SLEEP, UNIQUE
+from tests.simulation.features import LATENCY, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect
 from tests.simulation.ledger import Request, Scope
 from tests.simulation.service import original_name
@@ -92,8 +92,7 @@ class Operator:
             ledger.stopped.add(run.id)
         elif verb == "retry":
             ledger.stopped.discard(run.id)
-        duplicates = [peer for peer in ledger.peers(owner) if owner.kind in UNIQUE and peer.run_id == owner.run_id]
-        for request in duplicates or [owner]:
+        for request in ledger.served_with(owner):
             request.asked.add(verb)
             if verb == "reschedule" and run.state != "retrying":
                 request.asked.add("wake")
@@ -167,7 +166,8 @@ class Operator:
         group, verb, *arguments = command = commands[index % len(commands)]
         run = explanation.run
         if group == "batches":
-            return await self.batch(self.request_of(run).number, verb)
+            await self.batch(self.request_of(run).number, verb)
+            return
         if arguments and not arguments[0].startswith("--"):
             run = await self._api.runs.get(arguments[0])
         if verb == "cancel":

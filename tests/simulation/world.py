@@ -96,9 +96,10 @@ class World:
             failed = [run for run in runs if run.state in ("dead_lettered", "expired") and not run.replayed_as]
             if not rounds_left or (not failed and all(run.finished_at for run in runs)):
                 break
-            self._ledger.turn += 1
             for run in failed:
+                self._ledger.turn += 1
                 await self._operator.follow_advice(run, 0, ("retry", "replay"))
+                await self._cluster.clock.settle()
         return runs
 
     async def _check(self, runs: list[aj.Run]) -> None:
