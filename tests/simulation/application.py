@@ -69,6 +69,7 @@ class Release:
         self._account = "account_id" if "rename_field" in changes else "account"
         self._model = build_model(self._account, 1 if "use_cents" in changes else 100, "add_field" in changes)
         self._upcasts = [change for change in changes if change in UPCASTS]
+        self.version = 1 + len(self._upcasts)
         self.job = cache(self._define)
 
     def has_job(self, name: str) -> bool:
@@ -92,7 +93,7 @@ class Release:
         *aliases, current = [name, *(PREFIXES[change] + name for change in self.changes if change in PREFIXES)]
         options = {"aliases": aliases, "queue": self.queue, "retry": RETRY, "plaintext_fields": [self._account]}
         if self._upcasts:
-            options |= {"version": 1 + len(self._upcasts), "upcast": self._upcast}
+            options |= {"version": self.version, "upcast": self._upcast}
         handler = self._plain_handlers(name).get(name) or self._durable_handlers(name).get(name) or self._default(name)
         return aj.job(current, **options | self._options(name))(handler)
 
@@ -121,15 +122,18 @@ class Release:
             "deadline": {"deadline": DEADLINE},
             "order": {"messages": {"approved": None}},
             "pack": {"retention": BACKOFF},
-            "left": {"retention": BACKOFF},
         }.get(name, {})
 
     def _default(self, name: str) -> Callable[..., Any]:
-        async def perform(item: self._model) -> self._model:
+        async def perform(item: self._model) -> int:
+            await call(name, item)
+            return item.number
+
+        async def link(item: self._model) -> self._model:
             await call(name, item)
             return item
 
-        return perform
+        return link if name.startswith("link") else perform
 
     def _plain_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
         Item = self._model

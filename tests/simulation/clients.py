@@ -9,7 +9,7 @@ from typing import Any
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import commit
-from tests.simulation.features import DEADLINE, KEYED, ORDERS, RETENTION, TRANSACTIONAL
+from tests.simulation.features import DEADLINE, KEYED, ORDERS, RETENTION, TRANSACTIONAL, UNIQUE
 from tests.simulation.invariants import check_dispatch, expect
 from tests.simulation.ledger import Request
 
@@ -29,6 +29,10 @@ class Clients:
         is_too_late = kind == "deadline" and delay > DEADLINE
         try:
             await self._submit(request, delay)
+        except aj.RunStateConflict:
+            if not self._may_meet_newer_runs(request):
+                raise
+            del self._ledger.requests[number]
         except aj.InvalidOption:
             if not is_too_late:
                 raise
@@ -44,7 +48,14 @@ class Clients:
         is_waiting = request.kind == "distinct" and not (request.calls or request.asked)
         if is_waiting or (request.kind in KEYED and self._cluster.clock.monotonic() - request.at < RETENTION):
             request.asked.add("resend")
-            await self._submit(request, 0)
+            refusals = (aj.RunStateConflict, aj.IdempotencyConflict) if self._may_meet_newer_runs(request) else ()
+            with suppress(*refusals):
+                await self._submit(request, 0)
+
+    def _may_meet_newer_runs(self, request: Request) -> bool:
+        """Return whether a key may belong to a run that the web process is too old to read."""
+        has_key = request.kind in (*KEYED, *UNIQUE, "distinct")
+        return has_key and self._cluster.releases[0].version < self._cluster.latest.version
 
     async def approve(self, number: int) -> None:
         request = self._ledger.requests.get(number)
