@@ -3,6 +3,7 @@
 Annotations are evaluated eagerly here, because each release has its own payload model.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from functools import cache, lru_cache
@@ -63,7 +64,8 @@ def build_model(account_field: str, cents_per_unit: int, has_note: bool) -> Any:
 class Release:
     """The application after a sequence of changes."""
 
-    def __init__(self, changes: tuple[str, ...]) -> None:
+    def __init__(self, changes: tuple[str, ...], mixins: frozenset[str] = frozenset()) -> None:
+        self.mixins = mixins
         self.changes = changes
         self.queue = "other" if "move_queue" in changes else "default"
         self._account = "account_id" if "rename_field" in changes else "account"
@@ -91,16 +93,34 @@ class Release:
 
     def _define(self, name: str) -> Any:
         *aliases, current = [name, *(PREFIXES[change] + name for change in self.changes if change in PREFIXES)]
-        options = {"aliases": aliases, "queue": self.queue, "retry": RETRY, "plaintext_fields": [self._account]}
+        options = {
+            "aliases": aliases,
+            "queue": self.queue,
+            "retry": RETRY,
+            "plaintext_fields": [self._account, "number"],
+        }
         if self._upcasts:
             options |= {"version": self.version, "upcast": self._upcast}
         handler = self._plain_handlers(name).get(name) or self._durable_handlers(name).get(name) or self._default(name)
-        return aj.job(current, **options | self._options(name))(handler)
+        return aj.job(current, **options | self._mixins(name) | self._options(name))(handler)
+
+    def _mixins(self, name: str) -> dict[str, Any]:
+        options: dict[str, Any] = {}
+        if "all_unique" in self.mixins and name != "scheduled":
+            options["unique"] = aj.Unique(by=["number"])
+        if "all_limited" in self.mixins:
+            options["limits"] = aj.Concurrency(1)
+        if self._is_chunked(name):
+            options["chunk"] = aj.Chunk(2)
+        elif "all_ordered" in self.mixins and name != "chunked":
+            options["limits"] = aj.Ordered(by=self._account, key=name)
+        return options
+
+    def _is_chunked(self, name: str) -> bool:
+        return "all_chunked" in self.mixins and name in ("plain", "unique", "pack", "left", "join", "part1", "then")
 
     def _options(self, name: str) -> dict[str, Any]:
         account = self._account
-        if name == "held":
-            return {"limits": aj.Ordered(by=account, on_dead_letter="hold")}
         return {
             "plain": {"retry": aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF), max_elapsed=SNOOZE - BACKOFF), "encrypt": False},
             "sync": {"retry": None, "retries": ATTEMPTS - 1, "retry_delay": BACKOFF},
@@ -117,6 +137,7 @@ class Release:
             "paced": {"limits": aj.Rate(1, per=RATE_PERIOD)},
             "breaker": {"limits": aj.Breaker(after=2, of=3, pause=RATE_PERIOD)},
             "ordered": {"limits": aj.Ordered(by=account)},
+            "held": {"limits": aj.Ordered(by=account, on_dead_letter="hold")},
             "chunked": {"chunk": aj.Chunk(3, wait=2)},
             "streamed": {"timeout": LATENCY - 1, "on_lease_loss": "continue"},
             "deadline": {"deadline": DEADLINE},
@@ -133,6 +154,12 @@ class Release:
             await call(name, item)
             return item
 
+        async def perform_chunk(items: list[self._model], ctx: aj.JobContext) -> list[Any]:
+            calls = (get_service().call(name, item, member) for item, member in zip(items, ctx.chunk, strict=True))
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+        if self._is_chunked(name):
+            return perform_chunk
         return link if name.startswith("link") else perform
 
     def _plain_handlers(self, name: str) -> dict[str, Callable[..., Any]]:

@@ -9,7 +9,7 @@ from typing import Any
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import commit
-from tests.simulation.features import DEADLINE, KEYED, ORDERS, RETENTION, TRANSACTIONAL, UNIQUE
+from tests.simulation.features import DEADLINE, KEYED, ORDERED, ORDERS, RETENTION, TRANSACTIONAL, UNIQUE
 from tests.simulation.invariants import check_dispatch, expect
 from tests.simulation.ledger import Request
 
@@ -32,7 +32,8 @@ class Clients:
         except aj.RunStateConflict:
             if not self._may_meet_newer_runs(request):
                 raise
-            del self._ledger.requests[number]
+            request.asked.add("refuse")
+            request.withdrawn.add("request")
         except aj.InvalidOption:
             if not is_too_late:
                 raise
@@ -43,18 +44,24 @@ class Clients:
     async def resend(self, number: int) -> None:
         """Repeat a request, as for a redelivered webhook, while its key is still valid."""
         request = self._ledger.requests.get(number)
-        if request is None or request.asked & {"delete", "erase"}:
+        if request is None or request.asked & {"delete", "erase", "refuse"}:
             return
         is_waiting = request.kind == "distinct" and not (request.calls or request.asked)
-        if is_waiting or (request.kind in KEYED and self._cluster.clock.monotonic() - request.at < RETENTION):
+        if is_waiting or (self._is_keyed(request) and self._cluster.clock.monotonic() - request.at < RETENTION):
             request.asked.add("resend")
             refusals = (aj.RunStateConflict, aj.IdempotencyConflict) if self._may_meet_newer_runs(request) else ()
             with suppress(*refusals):
                 await self._submit(request, 0)
 
+    def _is_keyed(self, request: Request) -> bool:
+        is_optional = request.kind in (*ORDERED, "limited", "rated", "chunked", "recorded", "resubmitted", "streamed")
+        return request.kind in KEYED or (is_optional and "all_keyed" in self._cluster.settings)
+
     def _may_meet_newer_runs(self, request: Request) -> bool:
         """Return whether a key may belong to a run that the web process is too old to read."""
-        has_key = request.kind in (*KEYED, *UNIQUE, "distinct")
+        has_key = (
+            self._is_keyed(request) or request.kind in (*UNIQUE, "distinct") or "all_unique" in self._cluster.settings
+        )
         return has_key and self._cluster.releases[0].version < self._cluster.latest.version
 
     async def approve(self, number: int) -> None:
@@ -67,7 +74,10 @@ class Clients:
     async def _submit(self, request: Request, delay: int) -> None:
         cluster, kind = self._cluster, request.kind
         job, item = cluster.releases[0].job, cluster.releases[0].item(request)
-        options: dict[str, Any] = {"delay": delay or None, "idempotency_key": request.key if kind in KEYED else None}
+        options: dict[str, Any] = {
+            "delay": delay or None,
+            "idempotency_key": request.key if self._is_keyed(request) else None,
+        }
         if kind == "plain":
             options |= {"priority": request.number % 10, "key_expires_in": RETENTION, "tenant": request.tenant}
             options |= {"on_failed_key": ("new", "return")[request.number % 2]}
@@ -93,6 +103,8 @@ class Clients:
             else:
                 handle = await job(kind).options(**options).dispatch(item)
                 check_dispatch(self._ledger, request, handle.id)
+                if request.run_id not in (None, handle.id) and not handle.existing:  # The key's run had failed.
+                    request.restored_in.append(self._ledger.turn)
                 request.run_id = handle.id
 
     async def _fill_batch(self, request: Request, item: Any, options: dict[str, Any]) -> None:

@@ -12,11 +12,11 @@ import actorjobs as aj
 from actorjobs._model.lease import MIN_LEASE
 from tests.simulation.application import Release, get_release
 from tests.simulation.databases import Database
+from tests.simulation.features import MIXINS
 from tests.simulation.service import Service
 from tests.support.fleet import Fleet, Host
 
 CONCURRENCY = 2
-SETTINGS = ("encryption", "fairness", "same_host", "third_worker")
 KEY = "A" * 43 + "="
 
 
@@ -26,11 +26,12 @@ class Cluster(Fleet):
     steps_per_lease = 6
 
     def __init__(self, database: Database, service: Service, jobs: Collection[str], settings: Collection[str]) -> None:
+        mixins = frozenset(MIXINS).intersection(settings)
         self.database = database
         self.service = service
         self.settings = settings
         self.workers: dict[int, Host] = {}
-        self.releases = dict.fromkeys(range(4 if "third_worker" in settings else 3), get_release(()))
+        self.releases = dict.fromkeys(range(4 if "third_worker" in settings else 3), get_release((), mixins))
         """The release that each process runs."""
         self._jobs = jobs
         self._history = [self.releases[0]]
@@ -69,7 +70,7 @@ class Cluster(Fleet):
 
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""
-        release = get_release(tuple(dict.fromkeys((*self._history[-1].changes, *changes))))
+        release = get_release(tuple(dict.fromkeys((*self.latest.changes, *changes))), self.latest.mixins)
         if "remove_job" in changes:
             async with self._new_client(release).client() as client:
                 if (await client.check_pending()).incompatible:

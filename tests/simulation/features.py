@@ -63,6 +63,10 @@ PREREQUISITES = {
 SLEEPS = {"pack": "charge", "month2": "month1", "reply": "tool"}
 """The effects that follow another effect and a sleep."""
 
+MIXINS = ("all_unique", "all_ordered", "all_limited", "all_chunked")
+"""The settings that add a feature to every job that lacks it, without changing its effects."""
+SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_worker")
+
 UPCASTS = ("rename_field", "use_cents")
 CHANGES = {
     **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "move_queue"), tuple(KINDS)),

@@ -162,7 +162,7 @@ class Operator:
         commands = [shlex.split(text) for text in COMMAND.findall(" ".join(explanation.reasons))]
         commands = [command for command in commands if command[1] in verbs]
         if not commands:
-            return None
+            return
         group, verb, *arguments = command = commands[index % len(commands)]
         run = explanation.run
         if group == "batches":

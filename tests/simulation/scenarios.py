@@ -6,8 +6,17 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any
 
-from tests.simulation.cluster import SETTINGS
-from tests.simulation.features import CHANGES, DEADLINE, KEYED, KINDS, ORDERED, ORDERS, RETENTION, TRANSACTIONAL
+from tests.simulation.features import (
+    CHANGES,
+    DEADLINE,
+    KEYED,
+    KINDS,
+    ORDERED,
+    ORDERS,
+    RETENTION,
+    SETTINGS,
+    TRANSACTIONAL,
+)
 
 Event = tuple[Any, ...]
 """A verb, which names a method of `Clients`, `Operator`, or `Cluster`, and its arguments."""
@@ -42,17 +51,18 @@ class _Generator:
 
     def generate(self) -> Scenario:
         random, pick = self._random, self._pick
+        scenario: Scenario = [("enable", setting) for setting in SETTINGS if random.random() < 0.15]
         verbs = ["dispatch", "dispatch", "advance", "advance", "advance", "outage", "recover", "bulk", "bulk"]
         verbs += (
             random.sample(RUN_ACTIONS, 3) + random.sample(OTHER_ACTIONS, 2) + random.sample(FAULTS, pick(0, 0, 1, 2))
         )
         verbs += pick([], [], ["release", "release"], ["release", "release", "rollback", "restart"])
         verbs += ["resume"] * ("pause" in verbs) + ["rollout"] * ("stop" in verbs)
-        verbs += ["resend"] * self._has(*KEYED, "distinct") + ["approve"] * 2 * self._has(*ORDERS)
+        verbs += ["resend"] * (self._has(*KEYED, "distinct") or ("enable", "all_keyed") in scenario)
+        verbs += ["approve"] * 2 * self._has(*ORDERS)
         verbs += ["batch"] * 2 * self._has("batch") + ["schedule"] * self._has("scheduled")
         opening = ["slow"] * (random.random() < 0.25) + ["outage"] * random.randint(1, 1 + len(self._kinds))
         opening += ["dispatch"] * (2 + len(self._kinds)) + ["advance"] * pick(0, 1)
-        scenario: Scenario = [("enable", setting) for setting in SETTINGS if random.random() < 0.15]
         for verb in opening + random.choices(verbs, k=LENGTH):
             scenario.append((verb, *self._arguments(verb)))
             if verb in ("release", "rollback"):
