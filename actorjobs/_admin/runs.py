@@ -622,6 +622,7 @@ class Runs:
 
         Unless `state` is given, this selects dead-lettered runs. Runs that have already
         been replayed are excluded. Pass `replayed=True` to select those runs instead.
+        A run that has compensated is reported as a failure. Use `replay` to start it over.
 
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
@@ -1013,7 +1014,7 @@ class Runs:
         Raises:
             RunNotFound: The run does not exist.
             RunStateConflict: The run is running, another run may still read its outcome,
-                or its replay needs its idempotency key.
+                or it has an idempotency key and has been replayed or has compensated.
             PolicyDenied: The policy denies the `delete` action.
         """
         run = await self._store.runs.get(run_id)

@@ -19,7 +19,6 @@ from actorjobs._model.run import ErrorInfo
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
-DEADLINE_EXCEEDED = "The run has exceeded its deadline."
 """The reason of a `RunCanceled` that the job's deadline caused."""
 
 GENERATED_KEY = "dispatch("
@@ -388,7 +387,7 @@ def decide_recovery(entries: Sequence[Entry], failed_run: str | None, compensate
 
 def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
     last = {entry.role: entry for entry in entries}
-    start_over = "`runs replay` starts over with new idempotency keys, so every step takes effect again."
+    start_over = "`runs replay` starts over with new idempotency keys, and repeats even the steps that were not undone."
     compensating = frozenset(entry.name for entry in entries if entry.role in COMPENSATION_ROLES)
     if entry := last.get(Role.STALLED) or last.get(Role.COMPENSATING):
         advice = f"Its compensation or fallback is unfinished at step {entry.name!r}. `runs retry` finishes it."

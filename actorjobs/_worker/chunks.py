@@ -16,6 +16,7 @@ from itertools import compress
 from typing import Any
 
 from actorjobs._codec import decode
+from actorjobs._codec.error_info import withhold_message
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.executor import Executor, classify_internal_error
 from actorjobs._engine.outcome import CallResult, classify_each
@@ -253,8 +254,7 @@ def _withhold(result: AttemptResult, withheld: Collection[ErrorInfo]) -> Attempt
     error = result.error
     if error is None or error not in withheld:
         return result
-    frames = tuple(replace(frame, code=()) for frame in error.frames)  # The source may repeat the message.
-    return replace(result, error=ErrorInfo(name=error.name, message=WITHHELD, frames=frames))
+    return replace(result, error=withhold_message(error, WITHHELD))
 
 
 def _find_revealing_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> set[ErrorInfo]:

@@ -97,7 +97,9 @@ async def test_compensated_run_can_only_start_over(harness: JobHarness, cause: s
             await action(run.id, from_step=from_step)
     assert len((await runs.retry_many(job=saga.name)).failed) == 1
     assert "runs retry" not in str((await runs.explain(run.id)).reasons)
-    await perform(harness, runs.replay_many(job=saga.name))
+    assert "individually" in (await runs.replay_many(job=saga.name)).failed[0][1]
+    assert (await runs.delete_many(job=saga.name)).skipped == 1
+    await perform(harness, runs.replay(run.id))
     assert done == UNDONE + SHIPPED
     assert (await saga.options(idempotency_key="7").dispatch()).id == (await run.run()).replayed_as
 
@@ -159,7 +161,8 @@ async def test_parent_continues_once_its_compensated_child_is_replayed(harness: 
     for action in (runs.retry(run.id), runs.retry(run.id, from_step="order"), runs.replay(run.id)):
         with pytest.raises(aj.RunStateConflict, match="that run, and then retry"):
             await action
-    await perform(harness, runs.replay_many(job=saga.name))
+    [child] = await runs.list(job=saga.name)
+    await perform(harness, runs.replay(child.id))
     await perform(harness, runs.retry(run.id))
     assert ((await run.run()).state, done) == ("succeeded", UNDONE + SHIPPED)
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
-from tests.simulation.features import LATENCY, SLEEP
+from tests.simulation.features import LATENCY, RETENTION, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect
 from tests.simulation.ledger import Request, Scope
 from tests.simulation.service import original_name
@@ -100,8 +100,9 @@ class Operator:
                 request.withdrawn.add(job)
             elif verb in ("retry", "replay"):
                 request.restored_in.append(ledger.turn)
-                # Retrying a canceled saga only finishes its compensation.
-                if verb == "replay" or all(call.effect != "refund" for call in request.calls):
+                only_compensates = verb == "retry" and any(call.effect == "refund" for call in request.calls)
+                # Retention may have deleted the runs that were canceled along with this one.
+                if not only_compensates and self._cluster.clock.monotonic() - request.at < RETENTION:
                     request.withdrawn.discard(job)
 
     # Single runs

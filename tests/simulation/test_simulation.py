@@ -26,7 +26,13 @@ SCENARIOS = {
 }
 """A scenario for each of the main guarantees."""
 
-REGRESSIONS: dict[str, str] = {}
+REGRESSIONS = {
+    "deleted dependency": "outage left; dispatch after 1; delete 1 1",
+    "rate after a rename": "dispatch rated 1; release rename_jobs; rollout; dispatch rated 2",
+    "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
+    "key of a later generation": "dispatch subscription 1; advance 120; release rename_field; rollout; resend 1",
+    "encrypted generation": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
+}
 """The shrunk scenarios of faults that random search has found."""
 
 

@@ -14,7 +14,6 @@ from typing import Final
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._model.journal import (
-    DEADLINE_EXCEEDED,
     MessageRecord,
     MessageState,
     Recovery,
@@ -317,14 +316,12 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     if run.replayed_as is not None:
         yield run.state.value, f"It has been superseded by run {run.replayed_as}."
     elif run.state in REOPENABLE:
-        yield run.state.value, _advise_recovery(run, snapshot)
+        yield run.state.value, _advise_recovery(snapshot)
 
 
-def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
+def _advise_recovery(snapshot: RunSnapshot) -> str:
     if snapshot.recovery.advice:
         return snapshot.recovery.advice
-    if any(entry.error and entry.error.message == DEADLINE_EXCEEDED for entry in snapshot.journals.get(run.id, ())):
-        return "Its deadline has passed, so a retry would be canceled again. `runs replay` dispatches it as a new run."
     # The dashboard recognizes CLI hints by their leading backtick and omits them.
     return "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 

@@ -29,7 +29,6 @@ from actorjobs._jobs.durable.values import decode_failure, describe_failure, enc
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.journal import (
     COMPENSATION_ROLES,
-    DEADLINE_EXCEEDED,
     STEP_KINDS,
     Entry,
     Role,
@@ -702,7 +701,7 @@ class Journal:
         """Record the run's cancellation, or a step's `Cancel`, as an operation's outcome."""
         kind = RunCanceled if reason is None else Cancel
         if reason is None:
-            reason = "The run was canceled." if self._is_cancel_requested else DEADLINE_EXCEEDED
+            reason = "The run was canceled." if self._is_cancel_requested else "The run has exceeded its deadline."
         error = encode_failure(ErrorInfo(name=RunCanceled.__name__, message=reason), kind)
         await self.save(draft._replace(state=CANCELED, seq=self.next_seq(), error=error))
 

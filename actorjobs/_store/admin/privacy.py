@@ -56,6 +56,7 @@ _CALLBACK_COLUMNS = ("then_calls", "catch_calls", "finally_calls")
 _RUN_COLUMNS = (
     *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "order_key"),
     *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
+    "first_payload",
 )
 SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     # Messages come first, so that one that is delivered during the search is not missed.

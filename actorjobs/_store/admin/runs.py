@@ -57,7 +57,14 @@ from actorjobs._store.versions.keys import is_repeated
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
 from actorjobs._store.workflows.graph import is_needed
-from actorjobs._store.workflows.rewind import check_retries, end_timers, keep_cancellations, reopen_journals, rewind
+from actorjobs._store.workflows.rewind import (
+    check_retries,
+    end_timers,
+    guards_undone_keys,
+    keep_cancellations,
+    reopen_journals,
+    rewind,
+)
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs._store.workflows.uniqueness import reinstate_superseded
@@ -495,7 +502,8 @@ class RunStore(Repository):
             raise RunStateConflict(
                 f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
                 "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
-                "that run first. To stop a waiting run, cancel it."
+                "that run first. To stop a waiting run, cancel it. A run that has compensated keeps its idempotency "
+                "key until its retention ends."
             )
 
     @writes
@@ -519,7 +527,8 @@ class RunStore(Repository):
     def _delete(self, connection: Connection, rows: Sequence[Row], *, erase: bool = False) -> Sequence[str]:
         """Delete the locked runs that no other run needs, and return their IDs."""
         if not erase:
-            query = select(runs.c.id).where(among(runs.c.id, [row["id"] for row in rows]), is_needed())
+            is_kept = is_needed() | guards_undone_keys()
+            query = select(runs.c.id).where(among(runs.c.id, [row["id"] for row in rows]), is_kept)
             needed = find_callback_inputs(connection, rows).union(connection.scalars(query))
             rows = [row for row in rows if row["id"] not in needed]
         run_ids = [row["id"] for row in rows]

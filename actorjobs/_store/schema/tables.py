@@ -229,6 +229,9 @@ runs = Table(
     Column("order_at", UtcDateTime),
     Column("order_inserted_at", UtcDateTime),
     Column("result_version", Integer),  # The version of the job that returned `result`, if it is not `version`.
+    # The dispatched payload of a run with an idempotency key, once `ContinueAsNew` has replaced it.
+    Column("first_payload", LongText),
+    Column("first_version", Integer),
 )
 
 

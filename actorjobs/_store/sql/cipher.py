@@ -25,7 +25,10 @@ T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
 
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
-    "actorjobs_runs": ("payload", "constructor_args", "meta", "fingerprint", "checkpoint", "progress", "result"),
+    "actorjobs_runs": (
+        *("payload", "first_payload", "constructor_args", "meta", "fingerprint"),
+        *("checkpoint", "progress", "result"),
+    ),
     "actorjobs_attempts": ("error", "log"),
     "actorjobs_steps": ("result", "error", "checkpoint"),
     "actorjobs_streams": ("value",),

@@ -212,13 +212,15 @@ def is_repeated(context: StoreContext, connection: Connection, holder: Row, new:
     envelope, row = new
     fingerprints = holder["fingerprint"] or "", row["fingerprint"]
     is_same = is_same_payload(*fingerprints)
-    has_same_version = holder["version"] == envelope.version
+    has_same_version = (holder["first_version"] or holder["version"]) == envelope.version
     if is_same and has_same_version:
         return True
     if has_same_body_format(*fingerprints) and (is_same or has_same_version):
         return is_same  # Published jobs are compared by what was sent.
     stored = context.fetch_one(connection, context.dialect.read_latest(select(runs).where(runs.c.id == holder["id"])))
-    if stored is None or stored["generation"] > 1:  # `ContinueAsNew` has replaced the payload.
+    if stored is not None and stored["generation"] > 1:
+        stored = {**stored, "payload": stored["first_payload"], "version": stored["first_version"]}
+    if stored is None or stored["payload"] is None:
         return is_same
     verdict = has_same_arguments(context.jobs.definitions.get(envelope.job), row_to_run(stored), envelope)
     return is_same if verdict is None else verdict

@@ -126,7 +126,7 @@ class _Result:
     def plan_successor(self, old_id: str, envelope: Envelope) -> ReplayRefused | None:
         """Choose the keys of a run that repeats another, or return the error that forbids it."""
         try:
-            key = plan_replay(self.context, self.connection, old_id, envelope.replay_from)
+            key = plan_replay(self.context, self.connection, old_id, envelope)
         except ReplayRefused as refusal:
             return refusal
         if key is not None:
@@ -318,7 +318,7 @@ class Admission:
         if envelope.idempotency_key is None:
             return None
         is_holder = runs.c.idempotency_key == envelope.idempotency_key
-        columns = (runs.c[name] for name in ("id", "state", "attempt", "version", "fingerprint", "key_expires_at"))
+        columns = runs.c["id", "state", "attempt", "version", "first_version", "fingerprint", "key_expires_at"]
         query = select(*columns).where(*same_job_and_tenant(self._context, envelope), is_holder)
         holder = self._context.fetch_one(connection, self._context.dialect.read_latest(query))
         if holder is None:

@@ -410,6 +410,9 @@ class SuspensionHook:
         run_id = run["id"]
         now = self._context.now(connection)
         generation = run["generation"] + 1
+        if run["generation"] == 1:
+            keyed = update(runs).where(runs.c.id == run_id, runs.c.idempotency_key.is_not(None))
+            connection.execute(keyed.values(first_payload=runs.c.payload, first_version=runs.c.version))
         values = {
             "payload": self._context.cipher.encrypt(job, run_id, payload, "payload"),
             "version": version,

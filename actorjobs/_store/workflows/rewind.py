@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, bindparam, case, delete, insert, select, update
+from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, insert, select, update
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import (
@@ -25,7 +25,7 @@ from actorjobs._model.journal import (
     step_digest,
 )
 from actorjobs._model.lifecycle import REOPENABLE
-from actorjobs._model.run import RunState, new_id
+from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
@@ -91,6 +91,15 @@ def _find_compensated_children(connection: Connection, run_id: str) -> set[str]:
     return set(connection.execute(query).scalars())
 
 
+def guards_undone_keys() -> ColumnElement[bool]:
+    """Build the SQL condition that a run has compensated, and has an application's key.
+
+    Without the run, another dispatch with that key would reuse the keys of undone steps.
+    """
+    compensation = select(steps.c.name).where(steps.c.run_id == runs.c.id, _IS_COMPENSATION).limit(1)
+    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & compensation.scalar_subquery().is_not(None)
+
+
 def check_retries(
     context: StoreContext, connection: Connection, run_ids: Sequence[str], from_step: str | None = None
 ) -> dict[str, RunStateConflict]:
@@ -110,7 +119,7 @@ class ReplayRefused(RunStateConflict):
     """The journal of a run forbids a replay. Unlike a lost race, a bulk replay reports it."""
 
 
-def plan_replay(context: StoreContext, connection: Connection, run_id: str, from_step: str | None = None) -> str | None:
+def plan_replay(context: StoreContext, connection: Connection, run_id: str, successor: Envelope) -> str | None:
     """Return the `deduplication_key` for a run's successor, or `None` to keep the usual key.
 
     The latest of the run's earlier successors decides, because it has used the same keys.
@@ -125,6 +134,10 @@ def plan_replay(context: StoreContext, connection: Connection, run_id: str, from
     recovery = load_recovery(context, connection, last_id) if find_journaled(connection, [last_id]) else Recovery()
     if not recovery.can_replay:
         raise ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
+    # The "compensation" may have been only an alert, so repeating every effect takes a deliberate decision.
+    if recovery.starts_over and successor.replay_if is not None:
+        raise ReplayRefused(f"Run {last_id} must be replayed individually. {recovery.advice}")
+    from_step = successor.replay_from
     query = select(runs.c.id, runs.c.deduplication_key).where(among(runs.c.id, [run_id, last_id]))
     keys: dict[str, str] = {row.id: row.deduplication_key or "" for row in connection.execute(query)}
     key = f"{last_id}{_RENEWED}" if recovery.starts_over else keys[last_id]

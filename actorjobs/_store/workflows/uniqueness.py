@@ -19,7 +19,8 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, and_, case, delete, func, select, update
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._codec import decode, encode
+from actorjobs._codec import decode, decode_error, encode, encode_error
+from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
@@ -33,6 +34,7 @@ from actorjobs._store.sql.rows import Row, row_to_envelope
 from actorjobs._store.versions.keys import prepare_keys, same_job_and_tenant
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_relations
+from actorjobs.errors import PayloadInvalid
 
 PRESERVED_COLUMNS = (
     "id",
@@ -48,6 +50,7 @@ PRESERVED_COLUMNS = (
 The attempt number also keeps counting, because it is the fencing token against an old
 attempt that may still be running.
 """
+_WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 
 def is_unique_while_queued(envelope: Envelope) -> bool:
@@ -190,6 +193,8 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
     update_run(connection, duplicate, **context.cipher.encrypt_row(new[0].job, duplicate["id"], content))
     connection.execute(delete(dependencies).where(dependencies.c.dependent_id == duplicate["id"]))
     if duplicate["attempt"]:
+        if context.cipher.decrypt(duplicate["id"], duplicate["payload"]) != new[1]["payload"]:
+            _withhold_attempts(context, connection, duplicate)
         # An attempt without a trace ID belongs to its run's trace, which is about to change.
         without_trace = attempts.c.run_id == duplicate["id"], attempts.c.trace_id.is_(None)
         connection.execute(
@@ -199,6 +204,22 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
     record_event(
         connection, [duplicate], "replaced", state, now, principal=new[0].dispatched_by, accepted_at=accepted_at
     )
+
+
+def _withhold_attempts(context: StoreContext, connection: Connection, run: Row) -> None:
+    """Remove the error messages and logs of a run, because they may quote its old payload."""
+    of_run = attempts.c.run_id == run["id"]
+    for attempt in context.fetch_all(connection, select(*attempts.c["run_id", "number", "error"]).where(of_run)):
+        try:
+            error = encode_error(withhold_message(decode_error(attempt["error"] or ""), _WITHHELD))
+        except PayloadInvalid:  # The error is missing, corrupt, or encrypted with an unknown key.
+            error = None
+        if error != attempt["error"]:
+            stored = context.cipher.encrypt(run["job"], run["id"], error, "error")
+            connection.execute(
+                update(attempts).where(of_run, attempts.c.number == attempt["number"]).values(error=stored)
+            )
+    connection.execute(update(attempts).where(of_run, attempts.c.log.is_not(None)).values(log=None))
 
 
 def is_replaceable(connection: Connection, duplicate: Row) -> bool:
