@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.models import explore as violations
 from tests.models.explore import explore
 from tests.models.protocol import Flaw, World
-from tests.simulation import explore as violations
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ Annotations are evaluated eagerly here, because each release has its own payload
 """
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from functools import cache, lru_cache
@@ -92,7 +93,13 @@ class Release:
         return payload
 
     def _define(self, name: str) -> Any:
-        *aliases, current = [name, *(PREFIXES[change] + name for change in self.changes if change in PREFIXES)]
+        aliases: list[str] = []
+        current = name
+        for change in self.changes:
+            if change in PREFIXES:
+                aliases, current = [*aliases, current], PREFIXES[change] + name
+            elif change == "drop_aliases":
+                aliases = []
         options = {
             "aliases": aliases,
             "queue": self.queue,
@@ -207,7 +214,13 @@ class Release:
             await call("reserve", item, item.number)
             await call("confirm", item, item.number)
 
-        handlers = {handler.__name__: handler for handler in (sync, chunked, streamed, scheduled)}
+        async def parameters(**fields: Any) -> None:
+            await call(name, Item(**fields))
+
+        vars(parameters).update(__signature__=inspect.signature(Item))
+        parameters.__annotations__ = {field: info.annotation for field, info in Item.model_fields.items()}
+
+        handlers = {handler.__name__: handler for handler in (parameters, sync, chunked, streamed, scheduled)}
         if "make_durable" not in self.changes:
             handlers["promoted"] = promoted
         if name in ("completed", "checkpointed"):

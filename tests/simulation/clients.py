@@ -90,6 +90,8 @@ class Clients:
             elif kind == "after":
                 first = [await job(name).options(**options).dispatch(item) for name in ("left", "right")]
                 await job("join").options(after=first).dispatch(item)
+            elif kind == "parameters":
+                await job(kind).options(**options).dispatch(**item.model_dump(exclude_defaults=True))
             elif kind == "batch":
                 await self._fill_batch(request, item, options)
             elif kind == "scheduled":

@@ -10,9 +10,9 @@ from typing import Any, Self
 
 import actorjobs as aj
 from actorjobs._model.lease import MIN_LEASE
-from tests.simulation.application import Release, get_release
+from tests.simulation.application import PREFIXES, Release, get_release
 from tests.simulation.databases import Database
-from tests.simulation.features import MIXINS
+from tests.simulation.features import FAILED, MIXINS
 from tests.simulation.service import Service
 from tests.support.fleet import Fleet, Host
 
@@ -71,12 +71,20 @@ class Cluster(Fleet):
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""
         release = get_release(tuple(dict.fromkeys((*self.latest.changes, *changes))), self.latest.mixins)
-        if "remove_job" in changes:
-            async with self._new_client(release).client() as client:
-                if (await client.check_pending()).incompatible:
-                    return
-        self._history.append(release)
-        self._target = release
+        if {"remove_job", "drop_aliases"}.isdisjoint(changes) or await self._may_remove_names(release):
+            self._history.append(release)
+            self._target = release
+
+    async def _may_remove_names(self, release: Release) -> bool:
+        """Return whether nothing dispatches the names that a release removes, and its check passes."""
+        has_rename = any(change in PREFIXES for change in release.changes[len(self.latest.changes) :])
+        if has_rename or any(running is not self.latest for running in self.releases.values()):
+            return False
+        async with self._new_client(release).client() as client:
+            failed = await client.runs.list(state=FAILED, search_seconds=60)
+            return (
+                all(run.job in client.job_names for run in failed) and not (await client.check_pending()).incompatible
+            )
 
     @property
     def latest(self) -> Release:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 ATTEMPTS = 2
 CENTS = 500
+FAILED = ("dead_lettered", "canceled", "expired")
 
 # These durations are in seconds.
 BACKOFF = 10
@@ -34,11 +35,11 @@ ORDERED = ("ordered", "held")
 UNIQUE = ("unique", "latest", "throttled")
 """The kinds in which one request's run may do the work of another."""
 TRANSACTIONAL = ("completed", "recorded", "checkpointed")
-KEYED = ("plain", "chain", "agent", "completed", "subscription", *ORDERS)
+KEYED = ("plain", "parameters", "chain", "agent", "completed", "subscription", *ORDERS)
 """The kinds that are dispatched with an idempotency key."""
 DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced")
 
-_SIMPLE = ("plain", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
+_SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
 
 KINDS = {
     **{name: _kind(name) for name in (*_SIMPLE, *UNIQUE, *ORDERED, *TRANSACTIONAL, "paced", "resubmitted")},
@@ -69,7 +70,7 @@ SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_
 
 UPCASTS = ("rename_field", "use_cents")
 CHANGES = {
-    **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "move_queue"), tuple(KINDS)),
+    **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "drop_aliases", "move_queue"), tuple(KINDS)),
     "add_step": ORDERS,
     "make_durable": ("promoted",),
     "upgrade_model": ("agent",),

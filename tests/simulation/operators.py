@@ -16,12 +16,11 @@ from typing import Any
 
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
-from tests.simulation.features import LATENCY, RETENTION, SLEEP
+from tests.simulation.features import FAILED, LATENCY, RETENTION, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect
 from tests.simulation.ledger import Request, Scope
 from tests.simulation.service import original_name
 
-FAILED = ("dead_lettered", "canceled", "expired")
 WAITING = ("scheduled", "queued", "retrying")
 UNFINISHED = (*WAITING, "running")
 STATES = {

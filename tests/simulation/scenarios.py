@@ -90,7 +90,8 @@ class _Generator:
                 return [pick(number, pick(*effects), pick(*effects))]
             case "release":
                 changes = [change for change, kinds in CHANGES.items() if kind in kinds]
-                return list(dict.fromkeys([pick(*changes), pick(*changes, *changes[-1:] * 3)]))
+                specific = [change for change in changes if len(CHANGES[change]) < len(KINDS)]
+                return list(dict.fromkeys([pick(*changes), pick(*changes, *specific * 4)]))
             case "bulk":
                 action = pick("cancel", "retry", "retry", "replay", "replay", "reschedule", "delete", "delete")
                 return action, pick("all", job), *pick([], ["succeeded"] * (action == "delete"))

@@ -31,7 +31,7 @@ REGRESSIONS = {
     "rate after a rename": "dispatch rated 1; release rename_jobs; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
     "key of a later generation": "dispatch subscription 1; advance 120; release rename_field; rollout; resend 1",
-    "encrypted generation": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
+    "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""
 
@@ -77,7 +77,7 @@ def test_seed_replays_exactly_in_another_process(database: Sqlite) -> None:
 
 @pytest.mark.slow
 def test_planted_fault_is_found_and_shrunk(database: Sqlite, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actorjobs._engine.pool.Pool.apply_settings", lambda *_: None)
+    monkeypatch.setattr("actorjobs._admin.queues.Queues.pause", lambda queues, name: queues.resume(name))
     scenarios = (generate(seed, ["plain"]) for seed in range(1000))
     pausing = (scenario for scenario in scenarios if ("pause", "queue", "default") in scenario)
     failing = next(scenario for scenario in pausing if simulate(database, scenario).violations)

@@ -110,14 +110,12 @@ class World:
             ledger.trace.append(
                 f"= request {request.number}, run {run.id[-4:]}: {run.job} {run.state.value} {run.reason or ''} {error}"
             )
-            if run.finished_at is None and self._cluster.latest.has_job(request.kind):
+            if run.finished_at is None:
                 lacks_input = request.kind == "chain" and "wake" in request.asked
                 expect(ledger, lacks_input, "progress", request, " ".join((await api.runs.explain(run.id)).reasons))
             if request.kind == "streamed" and run.state == "succeeded":
-                check_stream(ledger, request, run, [entry async for entry in api.runs.read_stream(run.id)])
+                check_stream(ledger, request, run, [entry async for entry in api.runs.read_stream(run.id, after=0)])
         for request in ledger.requests.values():
-            if not self._cluster.latest.has_job(request.kind):
-                continue
             check_outcome(ledger, request)
             if request.kind in TRANSACTIONAL:
                 check_rows(ledger, request, await read_parts(self._cluster.database, request.number))
