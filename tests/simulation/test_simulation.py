@@ -31,6 +31,8 @@ REGRESSIONS = {
     "rate after a rename": "dispatch rated 1; release rename_jobs; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
     "key of a later generation": "dispatch subscription 1; advance 120; release rename_field; rollout; resend 1",
+    "alias of a schedule": "dispatch scheduled 1; release rename_jobs; rollout; release drop_aliases",
+    "alias of a callback": "dispatch batch 3; release rename_jobs; rollout; release drop_aliases",
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""

@@ -13,7 +13,7 @@ from actorjobs._jobs.durable.analysis.types import StepTypes, has_user_value
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.journal import StepKind, StepRecord
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Run, RunFilter, RunState
+from actorjobs._model.run import Envelope, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs.errors import PayloadInvalid
 
@@ -37,7 +37,8 @@ class IncompatibleRuns:
         version: The payload version of the runs.
         reason: The incompatibility. It may name a field but never includes its value.
         runs: The number of runs in the group.
-        examples: The IDs of the oldest runs in the group, at most three.
+        examples: The IDs of the oldest runs in the group, at most three. A run that has
+            yet to be dispatched appears as `schedule NAME` or `batch ID`.
     """
 
     job: str
@@ -52,7 +53,8 @@ class PendingReport:
     """The result of `Runtime.check_pending`.
 
     Attributes:
-        checked: The number of waiting and running runs that were checked.
+        checked: The number of waiting and running runs that were checked, including
+            batch callbacks and the next run of each schedule that was added at runtime.
         incompatible: The runs that this code cannot perform, grouped by job, version,
             and reason. Empty if all runs are compatible.
         unchecked: The names of recorded steps and messages that were not found in the
@@ -84,6 +86,21 @@ async def check_pending(
     def get_step_types(job: str) -> StepTypes:
         return StepTypes(registry.jobs[job])
 
+    def record(example: str, run: Run | Envelope, reason: str | None) -> None:
+        nonlocal checked
+        checked += 1
+        if on_progress is not None and checked % PAGE_SIZE == 0:
+            on_progress(checked)
+        if reason is None:
+            return
+        key = (run.job, run.version, reason)
+        if key not in groups and len(groups) >= MAX_GROUPS:
+            key = (run.job, run.version, "other reasons")
+        group = groups.setdefault(key, _Group())
+        group.runs += 1
+        if len(group.examples) < MAX_EXAMPLES:
+            group.examples.append(example)
+
     async for run, steps in _iter_pending(store):
         reason = _find_incompatibility(registry, run, steps)
         for step in filter(has_user_value, steps if reason is None else ()):
@@ -94,18 +111,9 @@ async def check_pending(
         if reason is None and run.id in escaping:
             reason = LOST_OVERRIDE
         reason = reason or await _find_older_result(store, steps)
-        checked += 1
-        if on_progress is not None and checked % PAGE_SIZE == 0:
-            on_progress(checked)
-        if reason is None:
-            continue
-        key = (run.job, run.version, reason)
-        if key not in groups and len(groups) >= MAX_GROUPS:
-            key = (run.job, run.version, "other reasons")
-        group = groups.setdefault(key, _Group())
-        group.runs += 1
-        if len(group.examples) < MAX_EXAMPLES:
-            group.examples.append(run.id)
+        record(run.id, run, reason)
+    for source, envelope in await store.jobs.list_future_runs():
+        record(source, envelope, _check_job(registry, envelope) or _check_payload(registry, envelope))
     incompatible = [
         IncompatibleRuns(job=job, version=version, reason=reason, runs=group.runs, examples=tuple(group.examples))
         for (job, version, reason), group in sorted(groups.items())
@@ -142,21 +150,29 @@ def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepReco
 
     The reason never includes a payload value.
     """
-    if run.job not in registry.jobs:
-        return "unknown job"
-    definition = registry.jobs[run.job]
-    if run.version > definition.version:
-        return f"newer version: this code supports up to version {definition.version}"
-    if steps and not definition.is_durable:
+    if reason := _check_job(registry, run):
+        return reason
+    if steps and not registry.jobs[run.job].is_durable:
         return "not durable: the run has a journal, but the handler does not take a DurableContext"
     missing_key = run.missing_key or next((step.missing_key for step in steps if step.missing_key), None)
     if missing_key is not None:
         return str(missing_key_error(missing_key))
     if run.is_blocked:
         return None  # The payload may be incomplete until the run is unblocked.
+    return _check_payload(registry, run)
+
+
+def _check_job(registry: Registry, run: Run | Envelope) -> str | None:
+    if run.job not in registry.jobs:
+        return "unknown job"
+    version = registry.jobs[run.job].version
+    return f"newer version: this code supports up to version {version}" if run.version > version else None
+
+
+def _check_payload(registry: Registry, run: Run | Envelope) -> str | None:
     constructor_args = encode(dict(run.constructor_args)) if run.constructor_args else None
     try:
-        definition.decode_payload(encode(run.payload), constructor_args, version=run.version)
+        registry.jobs[run.job].decode_payload(encode(run.payload), constructor_args, version=run.version)
     except PayloadInvalid as error:
         return str(error)
     except Exception as error:  # A user-defined validator can raise anything and may quote the value.

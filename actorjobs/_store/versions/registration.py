@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 
 from sqlalchemy import Connection, func, select
 
+from actorjobs._codec import decode
 from actorjobs._jobs import Definition, Queue
 from actorjobs._jobs.history import JobHistory, find_changes, map_original_keys
 from actorjobs._jobs.versions.parameters import StoredArguments
-from actorjobs._model.run import RAW_VERSION
+from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.overrides import move_settings
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import runs
-from actorjobs.errors import StoreUnavailable
+from actorjobs._store.schema.tables import batches, runs, schedules
+from actorjobs._store.sql.rows import parse_envelope
+from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
 
 class JobStore(Repository):
@@ -46,6 +49,26 @@ class JobStore(Repository):
         query = select(runs.c.job, func.coalesce(runs.c.result_version, runs.c.version)).distinct()
         rows = connection.execute(query.where(among(runs.c.id, run_ids), runs.c.result.is_not(None)))
         return min((job for job, version in rows if job in jobs and version < jobs[job].version), default=None)
+
+    @reads
+    def list_future_runs(self, connection: Connection) -> list[tuple[str, Envelope]]:
+        """Return the envelopes that schedules and batches have yet to dispatch, with their sources.
+
+        Schedules that the code declares are omitted, because a release replaces them.
+        """
+        context = self._context
+        is_stored = schedules.c.namespace == context.namespace, ~schedules.c.is_declared
+        rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored))
+        lists = [(f"schedule {row['name']}", f"[{row['envelope']}]") for row in rows]
+        calls = ("then_calls", "catch_calls", "finally_calls")
+        is_unfinished = batches.c.namespace == context.namespace, batches.c.ended_at.is_(None)
+        rows = context.fetch_all(connection, select(*batches.c["id", *calls]).where(*is_unfinished))
+        lists += [(f"batch {row['id']}", row[name]) for row in rows for name in calls if row[name]]
+        envelopes: list[tuple[str, Envelope]] = []
+        for source, text in lists:
+            with suppress(TypeError, ValueError, PayloadInvalid):  # The row is corrupt, or its key is missing.
+                envelopes += [(source, parse_envelope(envelope)) for envelope in decode(text)]
+        return envelopes
 
     async def register(self, queues: Mapping[str, Queue], *, worker: bool) -> Mapping[str, str] | None:
         """Save what has changed about this process's jobs.
