@@ -1,4 +1,4 @@
-"""What people requested, and what an external service saw."""
+"""The record of requests, and of the calls that an external service received."""
 
 from __future__ import annotations
 
