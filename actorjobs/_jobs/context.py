@@ -302,8 +302,8 @@ class JobContext(DispatchMixin, Generic[C]):
                 replace the previous checkpoint and are not merged with it.
 
         Raises:
-            InvalidOption: The caller has uncommitted writes in a SQLAlchemy session, or is
-                inside Django's `atomic()`. The run is not retried.
+            InvalidOption: The caller has uncommitted writes in a SQLAlchemy transaction, or
+                is inside Django's `atomic()`. The run is not retried.
             PayloadInvalid: The state is too large or cannot be stored as JSON.
             StoreUnavailable: The attempt was canceled during an outage, or another
                 transaction keeps the run locked.

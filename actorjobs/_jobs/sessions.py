@@ -1,22 +1,23 @@
 """Detect the uncommitted writes that a checkpoint would outlive.
 
 A checkpoint commits on its own connection. It is checked against the injected sessions
-and connections, and the sessions whose transactions began in the calling task or thread.
+and connections, and those that the caller or a finished task of its handler has used.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from actorjobs._jobs.dispatch.routing import running_handler
+from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._support.framework_hooks import is_in_atomic_block
-from actorjobs._support.lifetime import ExpiringVar
+from actorjobs._support.lifetime import ExpiringVar, current_lifetime
 from actorjobs.errors import Fail, InvalidOption
 
 _WRITE = re.compile(
@@ -30,6 +31,8 @@ _owners = WeakKeyDictionary[Any, ref[Any]]()
 """The session, or the connection itself, that commits each connection's writes."""
 _written = WeakSet[Any]()
 """The transactions that have executed a write."""
+_last_uses = WeakKeyDictionary[Any, tuple[object, ref[asyncio.Task[Any]]]]()
+"""The scope and the task that last used each session or connection."""
 
 
 class UncommittedWrites(InvalidOption, Fail):
@@ -38,11 +41,26 @@ class UncommittedWrites(InvalidOption, Fail):
 
 def require_commit() -> None:
     """Raise `UncommittedWrites` if the caller's writes could still be rolled back."""
-    if is_in_atomic_block() or any(map(_has_writes, _watched.get() or ())):
+    if is_in_atomic_block() or any(map(_has_writes, [*(_watched.get() or ()), *_find_left_by_tasks()])):
         raise UncommittedWrites(
             "checkpoint() was called with uncommitted writes, or inside atomic(). After a rollback, the run would skip "
             "work that was never stored. Commit first, and then save the checkpoint."
         )
+
+
+def _identify_scope() -> object:
+    """Identify the calling attempt and step, without keeping their sessions alive."""
+    return current_lifetime.get(), id(effect_scope.get())
+
+
+def _find_left_by_tasks() -> Iterator[object]:
+    """Yield the sessions and connections of finished tasks. A running task may still commit its own."""
+    for reference in _last_uses.keyrefs():  # This is a copy, so other threads can add keys.
+        if (owner := reference()) is not None:
+            scope, task_reference = _last_uses[owner]
+            task = task_reference()
+            if scope == _identify_scope() and (task is None or task.done()):
+                yield owner
 
 
 def _has_writes(owner: Any) -> bool:
@@ -77,13 +95,24 @@ def _is_instance(value: object, module: str, name: str) -> bool:
 
 
 def track_sessions() -> None:
-    """Start tracking the sessions of handlers, if the process uses SQLAlchemy's ORM."""
+    """Start tracking the sessions and connections of handlers, if the process uses SQLAlchemy."""
+    if "sqlalchemy" in sys.modules:
+        _listen_to_dialects()
     if "sqlalchemy.orm" in sys.modules:
-        _listen()
+        _listen_to_sessions()
 
 
 @cache
-def _listen() -> None:
+def _listen_to_dialects() -> None:
+    from sqlalchemy import Engine, event
+
+    # A listener for a connection event would make every engine dispatch all of those events.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Engine, name, _on_execute)
+
+
+@cache
+def _listen_to_sessions() -> None:
     from sqlalchemy import event
     from sqlalchemy.orm import Session
 
@@ -92,9 +121,28 @@ def _listen() -> None:
 
 
 def _on_transaction(session: object, _transaction: object) -> None:
-    watched = _watched.get()
-    if (watched is not None or running_handler.get() is not None) and session not in (watched or ()):
-        _watched.set(WeakSet([*(watched or ()), session]))
+    if _watched.get() is not None or running_handler.get() is not None:
+        _record_use(session)
+
+
+def _on_execute(_cursor: object, statement: str, *details: Any) -> None:
+    if running_handler.get() is None or details[-1] is None or not _WRITE.match(statement):
+        return
+    connection = details[-1].root_connection
+    owner = _owners[connection]() if connection in _owners else None
+    if owner is None or not owner.in_transaction():
+        owner = connection
+        _watch_statements(connection, owner)
+    _record_use(owner)
+
+
+def _record_use(owner: object) -> None:
+    watched = _watched.get() or ()
+    if owner not in watched:
+        _watched.set(WeakSet([*watched, owner]))
+    with suppress(RuntimeError):  # The thread has no event loop.
+        if (task := asyncio.current_task()) is not None:
+            _last_uses[owner] = _identify_scope(), ref(task)
 
 
 def _on_connection(session: object, _transaction: object, connection: Any) -> None:

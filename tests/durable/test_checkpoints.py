@@ -96,7 +96,36 @@ def in_thread(ctx: aj.JobContext, connection: Any = Depends(get_connection)) -> 
     ctx.checkpoint_sync(page=2)
 
 
-@pytest.mark.parametrize("handler", [injected, in_step, opened_by_hand, nested, in_thread])
+async def without_session(ctx: aj.JobContext) -> None:
+    async with current_runtime().store.engine.connect() as connection:
+        await connection.run_sync(Base.metadata.create_all)
+        await connection.execute(insert(Page).values(number=1))
+        await connection.commit()
+        await connection.execute(select(Page))
+        await ctx.checkpoint(page=1)
+        done.append("saved")
+        await connection.execute(insert(Page), [{"number": 2}, {"number": 3}])
+        await ctx.checkpoint(page=2)
+
+
+async def in_subtask(ctx: aj.JobContext) -> None:
+    barrier = asyncio.Barrier(2)
+
+    async def write() -> None:
+        session.add(Page(number=1))
+        await barrier.wait()
+        await barrier.wait()
+
+    async with AsyncSession() as session:
+        task = asyncio.create_task(write())
+        await barrier.wait()
+        await ctx.checkpoint(page=1)  # The task may still commit.
+        done.append("saved")
+        await asyncio.gather(task, barrier.wait())
+        await ctx.checkpoint(page=2)
+
+
+@pytest.mark.parametrize("handler", [injected, in_step, opened_by_hand, nested, in_thread, without_session, in_subtask])
 async def test_checkpoint_requires_a_commit(every_url: str, handler: Any) -> None:
     finished = await run_to_completion(every_url, handler)
     assert "Commit first" in finished.error.message
@@ -117,7 +146,7 @@ async def test_checkpoint_requires_a_commit_in_a_child_process(sqlite_url: str) 
             await (await isolated.dispatch()).result()
 
 
-async def test_session_of_another_task_does_not_prevent_a_checkpoint(sqlite_url: str) -> None:
+async def test_session_of_another_thread_does_not_prevent_a_checkpoint(sqlite_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> None:
         with Session() as session:
             await asyncio.to_thread(session.add, Page(number=1))
