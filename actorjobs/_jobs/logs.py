@@ -180,6 +180,11 @@ def encode_lines(lines: list[RawLine], redact: Callable[[str], str]) -> str:
     return orjson.dumps(rows).decode()
 
 
+def map_messages(stored: str, change: Callable[[str], str]) -> str:
+    """Apply a function to each message in the output of `encode_lines`."""
+    return orjson.dumps([(*fields, change(message)) for *fields, message in orjson.loads(stored)]).decode()
+
+
 class LogSink(NamedTuple):
     """The destination of an attempt's lines, which may be in another process."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import compress
@@ -17,6 +17,7 @@ from typing import Any
 
 from actorjobs._codec import decode
 from actorjobs._codec.error_info import withhold_message
+from actorjobs._codec.quotes import MIN_QUOTE_LENGTH, QuoteIndex
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.executor import Executor, classify_internal_error
 from actorjobs._engine.outcome import CallResult, classify_each
@@ -24,6 +25,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs import Definition
 from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.durable.journal import build_redactor
+from actorjobs._jobs.logs import map_messages
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
@@ -36,8 +38,6 @@ logger = logging.getLogger("actorjobs.worker")
 PREPARE_SECONDS = 3.0
 """The time limit for preparing a call. Claims that do not start soon count as orphaned."""
 WITHHELD = "The message was withheld, because it may quote other runs of the chunk. See the worker's log."
-MIN_QUOTE_LENGTH = 4
-"""The length from which a payload's string also counts as quoted inside a longer word."""
 
 
 class _Member(RunningAttempt):
@@ -62,6 +62,16 @@ class _Member(RunningAttempt):
     @property
     def other_secrets(self) -> frozenset[str]:
         return frozenset() if self.shared is None else self.shared.secrets
+
+    def has_foreign_quote(self, text: str) -> bool:
+        """Return `True` if the text quotes the payload of another member."""
+        return self.shared is not None and self.shared.quotes.has_foreign_quote(text, self.claim.payload)
+
+    async def read_own_log(
+        self, read_log: Callable[[AttemptResult], Awaitable[str | None]], result: AttemptResult
+    ) -> str | None:
+        log = await read_log(result)
+        return log and map_messages(log, lambda message: WITHHELD if self.has_foreign_quote(message) else message)
 
     def cancel(self, reason: CancelReason) -> None:
         if self.shared is None or (reason is CancelReason.LOST and self.survives_lease):
@@ -106,6 +116,12 @@ class _Call(RunningAttempt):
         self.threads.is_exclusive = any(member.threads.is_exclusive for member in members)
         for member in members:
             member.shared = self
+            if len(members) > 1 and member.read_log is not None:
+                member.read_log = partial(member.read_own_log, member.read_log)
+
+    @cached_property
+    def quotes(self) -> QuoteIndex:
+        return QuoteIndex(member.claim.payload for member in self.members)
 
     @cached_property
     def secrets(self) -> frozenset[str]:
@@ -258,16 +274,19 @@ def _withhold(result: AttemptResult, withheld: Collection[ErrorInfo]) -> Attempt
 
 
 def _find_revealing_errors(members: Sequence[_Member], results: Sequence[AttemptResult]) -> set[ErrorInfo]:
-    """Return the errors of several runs that span tenants, or quote only some of those runs."""
-    claims = defaultdict[ErrorInfo, list[Claim]](list)
+    """Return the errors that span tenants, or that quote a run other than their own."""
+    groups = defaultdict[ErrorInfo, list[_Member]](list)
     for member, result in zip(members, results, strict=True):
         if result.error is not None:
-            claims[result.error].append(member.claim)
-    return {
-        error
-        for error, group in claims.items()
-        if len(group) > 1 and len({(claim.tenant, _find_quotes(error, claim.payload)) for claim in group}) > 1
-    }
+            groups[result.error].append(member)
+    return {error for error, group in groups.items() if _is_revealing(error, group)}
+
+
+def _is_revealing(error: ErrorInfo, group: Sequence[_Member]) -> bool:
+    claims = [member.claim for member in group]
+    if len(group) > 1 and len({(claim.tenant, _find_quotes(error, claim.payload)) for claim in claims}) > 1:
+        return True
+    return any(member.has_foreign_quote(f"{error.message}\n{error.stack}") for member in group)
 
 
 def _find_quotes(error: ErrorInfo, payload: str) -> frozenset[str]:

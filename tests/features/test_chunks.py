@@ -448,6 +448,27 @@ async def test_members_do_not_store_each_others_data(sqlite_url: str, raises: bo
         assert (await runtime.privacy.erase("payload.email=ada@example.com", confirm=True)).counts == {"run": 1}
 
 
+async def test_own_error_and_log_do_not_quote_another_member(sqlite_url: str) -> None:
+    @aj.job("test:mail", chunk=aj.Chunk(2, wait=1), retry_delay=600)
+    async def send(emails: list[Mail], ctx: aj.JobContext) -> list[Exception | None]:
+        error = ConnectionError(f"Mailbox {emails[0].email.title()} is full")
+        for member, mail in zip(ctx.chunk, emails, strict=True):
+            member.log.warning("Sending to %s", mail.email)
+            member.log.warning("Failed", exc_info=error)
+        return [ValueError(f"Row {index}: {error}") for index in range(2)]
+
+    async with JobHarness(send, store=sqlite_url) as harness:
+        runtime = harness.runtime
+        envelopes = [send.envelope(Mail(email=f"{name}@example.com")) for name in ("ada", "bob")]
+        ada, _ = await runtime.dispatch_many(envelopes)
+        await harness.advance(2)
+        assert "is full" in (await ada.run()).errors[0].message
+        export = repr([record async for record in runtime.privacy.export("payload.email=bob@example.com")])
+        assert "Sending to bob@" in export
+        assert "Ada@" not in export
+        assert (await runtime.privacy.erase("payload.email=ada@example.com", confirm=True)).counts == {"run": 1}
+
+
 async def test_healthy_member_keeps_all_of_its_retries(sqlite_url: str) -> None:
     sizes: list[int] = []
 
