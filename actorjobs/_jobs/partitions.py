@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, cast
@@ -413,18 +413,29 @@ class Partitions:
         except PayloadInvalid:
             return run  # Let the attempt report the error.
 
-    def compute_key(self, run: Envelope, *, strict: bool = True) -> str:
+    def _find_overridden_keys(self, run: Envelope) -> list[str]:
+        """Return the overridden keys that a run has before its payload is upcast."""
+        specs = [spec for spec in self._declared_keys(run.job, run.queue) if field_names(spec.by)]
+        # A limit keeps the name of its original fields after they are renamed.
+        specs += [replace(spec, by=tuple(spec.name.split("/"))) for spec in specs]
+        keys = (self._format_key(spec, run, strict=False, ordered=False) for spec in specs)
+        return [key for key in keys if key in self.settings]
+
+    def compute_key(self, run: Envelope, *, strict: bool = True, keep_overrides: bool = True) -> str:
         """Compute the partition key of a due run.
 
         Only the envelope fields that affect limits are read. If a `by=` function fails,
-        this method raises when `strict` is true and uses `UNKNOWN` otherwise.
+        this method raises when `strict` is true and uses `UNKNOWN` otherwise. With
+        `keep_overrides`, an older run also keeps the overridden keys that its upcast changes.
 
         Returns:
             The partition key.
         """
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
+        former_keys: Iterable[str] = ()
         if self.needs_upcast(run.job, run.queue, run.version):
+            former_keys = self._find_overridden_keys(run) if keep_overrides else ()
             run = self._upcast(run)
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
         order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
@@ -433,6 +444,7 @@ class Partitions:
             keys.append(self._format_key(spec, run, strict, ordered=spec.name == order_name))
             if spec.name == order_name:
                 order_key = keys[-1]
+        keys += former_keys
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
         fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]

@@ -194,6 +194,27 @@ async def test_rate_window_and_pause_follow_a_renamed_field(make_runtime: MakeRu
         assert new.calls == [9, 8, 7]
 
 
+@pytest.mark.parametrize(("changes", "ordered"), [("name field value", False), ("value", True)])
+async def test_older_run_stays_paused_if_an_upcast_changes_its_key(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, ordered: bool
+) -> None:
+    def limit(by: str) -> Any:
+        return aj.Ordered(by=by) if ordered else aj.Concurrency(1, by=by)
+
+    old, new = (Release(change, limits=limit) for change in ("", changes))
+    async with make_runtime(old.job, clock=clock).client() as client:
+        await client.limits.pause("account=7")
+        await old.dispatch(client, 7, 1)
+        await old.dispatch(client, 7, 2, delay=2)
+        await old.dispatch(client, 8, 3)
+    async with make_runtime(new.job, clock=clock) as runtime:
+        await clock.advance(5)
+        assert new.calls == [3]
+        await runtime.limits.resume("account=7")
+        await clock.advance(5)
+        assert new.calls == [3, 1, 2]
+
+
 @pytest.mark.parametrize(("changes", "reasons"), [("field", []), ("value", ["lost override"])])
 async def test_check_reports_a_lost_pause(make_runtime: MakeRuntime, changes: str, reasons: list[str]) -> None:
     old, new = (Release(change, limits=lambda by: aj.Concurrency(1, by=by)) for change in ("", changes))

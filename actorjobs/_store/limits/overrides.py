@@ -84,7 +84,7 @@ class LimitStore(Repository):
 
     @reads
     def find_escaping(self, connection: Connection) -> Collection[str]:
-        """Return the IDs of the waiting runs that an upcast would take out of an override."""
+        """Return the IDs of the waiting runs whose overridden key an upcast changes."""
         settings = load_settings(connection, self._context.namespace)
         keys = {setting.key for setting in settings if "=" in setting.key and limit_name(setting.key) not in DYNAMIC}
         return UpcastKeys(self._context).find_escaping(connection, keys) if keys else ()

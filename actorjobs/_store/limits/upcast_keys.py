@@ -40,7 +40,7 @@ class UpcastKeys:
                 connection.execute(statement.values(partition_key=self._compute_key(*row)))
 
     def find_escaping(self, connection: Connection, keys: Set[str]) -> set[str]:
-        """Return the IDs of the waiting runs that have one of these limit keys, but will lose it."""
+        """Return the IDs of the waiting runs that have one of these limit keys, if their upcast changes it."""
         is_limited = runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.partition_key != ""
         partitions = connection.scalars(select(runs.c.partition_key).where(*is_limited).distinct()).all()
         return {
@@ -51,7 +51,7 @@ class UpcastKeys:
                 select(*runs.c[_COLUMNS]).where(*is_limited, runs.c.partition_key == partition_key)
             )
             if self._context.partitions.needs_upcast(row.job, row.queue, row.version)
-            and held - set(parse_limit_keys(self._compute_key(*row)))
+            and held - set(parse_limit_keys(self._compute_key(*row, keep_overrides=False)))
         }
 
     def find_outdated(self, claims: Sequence[Claim]) -> list[Claim]:
@@ -69,9 +69,18 @@ class UpcastKeys:
         return claim.run_id not in self._reported and claim.partition_key != self._compute_key(*run)
 
     def _compute_key(
-        self, queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str
+        self,
+        queue: str,
+        run_id: str,
+        job: str,
+        version: int,
+        tenant: str,
+        priority: int,
+        payload: str,
+        *,
+        keep_overrides: bool = True,
     ) -> str:
         plaintext = self._context.cipher.decrypt(run_id, payload)
         run = partial_envelope(queue, run_id, job, version, tenant, priority, plaintext)
         with suppress_instrumentation(suppress=False):  # `upcast` and `by=` are application code.
-            return self._context.partitions.compute_key(run, strict=False)
+            return self._context.partitions.compute_key(run, strict=False, keep_overrides=keep_overrides)
