@@ -87,15 +87,22 @@ class Cart:
     _cache: list[str] = field(default_factory=list)
 
 
+class PlainCart:
+    def __init__(self) -> None:
+        self.items: list[str] = []
+        self._cache: list[str] = []
+
+
 @pytest.mark.slow_variants
+@pytest.mark.parametrize("cart", [PlainCart, Cart])
 @pytest.mark.parametrize(("attribute", "errors"), [("items", ["NotDurable"]), ("_cache", [])])
-async def test_change_to_deps_is_refused(sqlite_url: str, attribute: str, errors: list[str]) -> None:
+async def test_change_to_deps_is_refused(sqlite_url: str, cart: type, attribute: str, errors: list[str]) -> None:
     async def add(ctx: ai.RunContext[Any]) -> None:
         getattr(ctx.deps["cart"], attribute).append("tea")
 
     async def handler(ctx: aj.DurableContext) -> None:
         agent = ai.Agent("test", name="shop", tools=[add], capabilities=[Durability()])
-        await agent.run("Order tea.", deps={"cart": Cart(), "ctx": ctx})
+        await agent.run("Order tea.", deps={"cart": cart(), "ctx": ctx})
 
     assert [error.name for error in (await run_to_completion(sqlite_url, handler)).run.errors] == errors
 
