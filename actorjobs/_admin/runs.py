@@ -539,7 +539,7 @@ class Runs:
         Args:
             run_id: The ID of the original run.
             delay: How long to wait before the new run is due, in seconds or as a
-                `timedelta`.
+                `timedelta`. By default, a canceled run's future due time is kept.
             reason: An explanation, stored in the audit log and in the new run's `meta`
                 as `replay_reason`.
             payload: A payload to use instead of the original. The job must be
@@ -594,7 +594,7 @@ class Runs:
             )
         check_strings(reason=reason)
         if delay is not None:
-            changes["delay"] = seconds(delay, "delay")
+            changes |= {"delay": seconds(delay, "delay"), "run_at": None}
         if payload is not None:
             definition = self._registry.jobs[original.job]
             changes |= {"payload": definition.encode_payload(payload), "version": definition.version}
@@ -627,7 +627,7 @@ class Runs:
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
             delay: How long to wait before each new run is due, in seconds or as a
-                `timedelta`.
+                `timedelta`. By default, a canceled run's future due time is kept.
             reason: An explanation to record with the change.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.

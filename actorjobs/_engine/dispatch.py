@@ -13,7 +13,7 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
-from actorjobs._jobs.envelope_validation import check_due_time, check_payload_size, validate_envelope
+from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, check_payload_size, validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
@@ -156,6 +156,7 @@ class DispatchPipeline:
                 raise type(error)(f"Envelope {index}: {error}") from None
         if not ready:
             return []
+        check_dependents(ready, self._services.registry.jobs, self._services.clock.now())
         with self._services.tracer.trace_dispatch(ready, is_batch=True) as traced:
             return await commit(traced)
 
@@ -233,6 +234,7 @@ class DispatchPipeline:
             )
         tx = resolve_transaction(tx)
         completed = [self._complete(envelope) for envelope in envelopes]
+        check_dependents(completed, self._services.registry.jobs, self._services.clock.now())
         with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
             with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:
                 results.extend(services.store.dispatches.insert_in(traced, tx))

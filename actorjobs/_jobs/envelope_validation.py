@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from actorjobs import _codec as codec
@@ -66,4 +67,20 @@ def check_payload_size(envelope: Envelope, definition: Definition | None) -> Non
 
 def check_due_time(envelope: Envelope, definition: Definition, now: datetime) -> None:
     """Raise `InvalidOption` if the run would not be due before the job's deadline."""
-    check_start(definition, envelope.delay or ((envelope.run_at or now) - now).total_seconds())
+    check_start(definition, _measure_delay(envelope, now))
+
+
+def check_dependents(envelopes: Sequence[Envelope], jobs: Mapping[str, Definition], now: datetime) -> None:
+    """Raise `InvalidOption` if a run depends on an earlier envelope that is due after its deadline."""
+    waits: dict[str, float] = {}
+    for envelope in envelopes:
+        if envelope.delay or envelope.run_at:
+            waits[envelope.id] = _measure_delay(envelope, now)
+        elif waits and envelope.after:
+            waits[envelope.id] = max(waits.get(after.id, 0.0) for after in envelope.after)
+            if envelope.job in jobs:
+                check_start(jobs[envelope.job], waits[envelope.id])
+
+
+def _measure_delay(envelope: Envelope, now: datetime) -> float:
+    return envelope.delay or ((envelope.run_at or now) - now).total_seconds()

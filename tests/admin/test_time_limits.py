@@ -67,3 +67,29 @@ async def test_due_time_beyond_the_deadline_is_rejected(sqlite_url: str) -> None
                 await action()
         [(run_id, _)] = (await runtime.runs.reschedule_many(state="scheduled", run_at=late)).failed
         assert run_id == run.id
+
+
+@aj.job("test:remind")
+async def remind() -> None: ...
+
+
+async def test_chain_that_starts_after_the_deadline_of_a_later_link_is_rejected(sqlite_url: str) -> None:
+    async with JobHarness(remind, renew, store=sqlite_url) as harness:
+        for first in (remind.options(delay=61), remind.options(run_at=harness.clock.now() + timedelta(seconds=61))):
+            with pytest.raises(aj.InvalidOption, match="within its deadline"):
+                await aj.chain(first.step(), remind.step(), renew.step()).dispatch()
+        await aj.chain(remind.options(delay=59).step(), renew.step()).dispatch()
+
+
+async def test_replay_of_a_canceled_run_keeps_its_due_time(every_url: str) -> None:
+    async with JobHarness(remind, store=every_url) as harness:
+        runs = harness.runtime.runs
+        first, second, _ = [await remind.options(delay=20).dispatch() for _ in range(3)]
+        await runs.cancel_many(state="scheduled")
+        await harness.advance(10)
+        await first.replay(delay=0)
+        await second.replay()
+        await runs.replay_many(state="canceled")
+        for seconds, succeeded in ((9, 1), (2, 3)):
+            await harness.advance(seconds)
+            assert len(await runs.list(state="succeeded")) == succeeded

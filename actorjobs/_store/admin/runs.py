@@ -117,8 +117,12 @@ class RunStore(Repository):
     @reads
     def envelope(self, connection: Connection, run_id: str) -> Envelope:
         """Rebuild the run's envelope for a replay, without the idempotency key."""
+        run = self._context.fetch_run_row(connection, run_id)
+        envelope = row_to_envelope(run)
+        if run["state"] == RunState.CANCELED:
+            due_times = changes.find_future_due_times(connection, [run], self._context.now(connection))
+            envelope = envelope.model_copy(update={"run_at": due_times.get(run["id"])})
         # If the run has dependencies and has not started, the replay inherits them.
-        envelope = row_to_envelope(self._context.fetch_run_row(connection, run_id))
         query = select(dependencies.c.depends_on_id, dependencies.c.input_fields).where(
             dependencies.c.dependent_id == run_id
         )

@@ -128,12 +128,18 @@ def reopen(
     return rejected
 
 
-def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
-    """Give reopened runs the due times that they had yet to reach, and return their IDs."""
+def find_future_due_times(connection: Connection, rows: Sequence[Row], now: datetime) -> dict[str, datetime]:
+    """Return the due times that finished runs have yet to reach, by run ID."""
     due_times = {row["id"]: row["available_at"] for row in rows if now < row["available_at"] < BLOCKED_UNTIL}
     # A journal keeps its own timers, and its run may have missed a wake-up.
     for run_id in find_journaled(connection, due_times):
         del due_times[run_id]
+    return due_times
+
+
+def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
+    """Give reopened runs the due times that they had yet to reach, and return their IDs."""
+    due_times = find_future_due_times(connection, rows, now)
     if due_times:
         restore = update(runs).where(runs.c.id == bindparam("of_run")).values(state=RunState.SCHEDULED.value)
         connection.execute(restore, [{"of_run": run_id, "available_at": at} for run_id, at in due_times.items()])
