@@ -32,6 +32,8 @@ class JobHistory:
             `names[0]`, it stays the same if two jobs are merged.
         defaults: The digest of the default of each optional parameter that any process
             has had, by "version:name". It is "" if processes disagree.
+        optional_fields: The payload's `optional_fields` by version, for processes that
+            lack that definition. A worker replaces them, so they follow a rollback.
     """
 
     names: tuple[str, ...]
@@ -42,6 +44,10 @@ class JobHistory:
     renamed_limits: Mapping[str, str] = field(default_factory=dict[str, str])
     origins: Mapping[str, str] = field(default_factory=dict[str, str])
     defaults: Mapping[str, str] = field(default_factory=dict[str, str])
+    optional_fields: Mapping[str, Mapping[str, str]] = field(default_factory=dict[str, Mapping[str, str]])
+
+    def optional_in(self, version: int) -> Mapping[str, str]:
+        return self.optional_fields.get(str(version), {})
 
     def origin(self, name: str) -> str:
         return self.origins.get(name, name)
@@ -61,6 +67,10 @@ def find_changes(
     for job in dict.fromkeys(jobs.values()):
         history = _merge_names(stored, jobs, job)
         history = replace(history, defaults=merge_defaults(history.defaults, job))
+        recorded = history.optional_in(job.version)
+        optional = {**({} if worker else recorded), **job.payload.optional_fields}
+        if optional != recorded:
+            history = replace(history, optional_fields={**history.optional_fields, str(job.version): optional})
         limits = _list_limit_names(job, queues.get(job.queue))
         if job.version > history.version:
             renamed = {**history.renamed_limits, **_find_renamed_limits(history, job, limits, stored.values())}

@@ -10,7 +10,7 @@ from enum import StrEnum
 from random import Random
 from typing import Any, Literal
 
-from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_serializer
 
 from actorjobs._support import platform
 from actorjobs._support.frozen import frozen
@@ -529,6 +529,10 @@ class Envelope(BaseModel):
         """The trace ID as 32 hexadecimal digits, or `None` without a `traceparent`."""
         return parse_trace_id(self.traceparent)
 
+    @field_serializer("unique", when_used="json")
+    def _serialize_unique(self, unique: dict[str, Any] | None) -> dict[str, Any] | None:
+        return unique and to_stored_rule(unique)
+
 
 class ReceivedEnvelope(Envelope):
     """An envelope that was built from a job message."""
@@ -679,6 +683,11 @@ def describe_state(state: str) -> str:
 def progress_report(run: Run) -> Mapping[str, Any] | None:
     """Return the run's latest progress update with its `run_id` and `job`, if it has one."""
     return None if run.progress is None else {**run.progress, "run_id": run.id, "job": run.job}
+
+
+def to_stored_rule(unique: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove a unique rule's optional fields, which 0.1 rejects. `JobHistory` has them too."""
+    return {name: value for name, value in unique.items() if name != "optional"}
 
 
 def has_exclusive_key(envelope: Envelope) -> bool:

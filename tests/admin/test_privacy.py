@@ -312,7 +312,16 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
         others[table.name.removeprefix("actorjobs_")] = texts - {"id", "run_id", "namespace", "job", "queue", "state"}
     assert {name: columns for name, columns in others.items() if columns} == {
         # Digests are deleted with their run.
-        "runs": {"batch", "claimed_by", "actor", "retry", "fingerprint", "unique_digest", "error_group"},
+        "runs": {
+            "batch",
+            "claimed_by",
+            "actor",
+            "retry",
+            "fingerprint",
+            "former_relations",
+            "unique_digest",
+            "error_group",
+        },
         "attempts": {"outcome", "next_state", "worker", "actor"},
         "steps": {"kind", "role", "branch", "hidden_fields"},
         "waits": {"name"},  # `name` and `received_by` repeat the name of a journal entry.

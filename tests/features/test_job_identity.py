@@ -5,8 +5,10 @@ from typing import Any
 
 import pytest
 from pydantic import create_model
+from sqlalchemy import update
 
 import actorjobs as aj
+from actorjobs._store.schema.tables import runs
 from tests.conftest import MakeRuntime
 from tests.support.fleet import Fleet
 
@@ -100,8 +102,53 @@ async def test_unique_key_survives_a_deploy_and_a_rollback(
 async def test_digest_that_includes_defaults_is_still_found(make_runtime: MakeRuntime) -> None:
     release = Release("optional", unique=lambda _: aj.Unique())
     envelope = release.job.envelope(release.item()).model_copy(update={"unique": aj.Unique().to_json()})
-    async with make_runtime().client() as before, make_runtime(release.job).client() as after:
-        assert (await before.dispatch(envelope)).id == await release.dispatch(after)
+    async with make_runtime().client() as before:
+        first = await before.dispatch(envelope)
+    async with make_runtime(release.job).client() as after:
+        assert await release.dispatch(after) == first.id
+
+
+async def test_stored_rule_has_only_the_keys_that_0_1_accepts(make_runtime: MakeRuntime) -> None:
+    release = Release("optional", unique=lambda _: aj.Unique())
+    assert "optional" not in release.job.envelope(release.item()).model_dump_json()
+    async with make_runtime(release.job).client() as runtime, make_runtime().client() as operator:
+        first = await release.dispatch(runtime)
+        assert (await runtime.runs.get(first)).uniqueness_config == aj.Unique().to_json()
+        await runtime.runs.cancel(first)
+        await release.dispatch(runtime)
+        with pytest.raises(aj.DuplicateRun):
+            await operator.runs.retry(first)
+
+
+@pytest.mark.parametrize(("by", "is_readable"), [(["event"], True), (None, False)])
+async def test_succeeded_run_does_not_block_its_period_after_a_rollback(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, by: list[str] | None, is_readable: bool
+) -> None:
+    old, new = (Release(change, unique=lambda _: aj.Unique(by, period=86400)) for change in ("", "field"))
+    async with make_runtime(new.job, clock=clock) as runtime:
+        first = await new.dispatch(runtime)
+        await clock.settle()
+    async with make_runtime(old.job, clock=clock) as runtime:
+        if is_readable:
+            assert await old.dispatch(runtime) == first
+        else:
+            with pytest.raises(aj.RunStateConflict, match=f"runs delete {first}"):
+                await old.dispatch(runtime, event=2)
+            await runtime.runs.delete(first)
+        assert await old.dispatch(runtime, event=2) != first
+
+
+async def test_retry_is_not_told_to_wait_for_the_key_of_a_period(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock
+) -> None:
+    release = Release(unique=lambda _: aj.Unique(period=86400))
+    async with make_runtime(release.job, clock=clock) as runtime:
+        first = await release.dispatch(runtime, delay=5)
+        await runtime.runs.cancel(first)
+        await release.dispatch(runtime)
+        await clock.settle()
+        with pytest.raises(aj.DuplicateRun, match="later period"):
+            await runtime.runs.retry(first)
 
 
 @pytest.mark.parametrize("changes", ["name", "field"])
@@ -297,9 +344,75 @@ async def test_link_that_cannot_be_upcast_in_part_is_dead_lettered(
     async with make_runtime(aj.job("charge", version=2, upcast=to_cents)(charge), clock=clock) as runtime:
         await clock.advance(5)
         assert "Replay this run with a complete payload" in str((await runtime.runs.get(handle.id)).reason)
+        assert "runs retry" not in str((await runtime.runs.explain(handle.id)).reasons)
         replay = await runtime.runs.replay(handle.id, payload={"amount": 500, "fee": 1})
         await clock.advance(5)
         assert (await replay.run()).result == {"amount": 500}
+
+
+@pytest.mark.parametrize("has_link", [True, False])
+async def test_pending_link_takes_a_new_optional_field(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, has_link: bool
+) -> None:
+    @aj.job("quote")
+    async def quote() -> dict[str, Any]:
+        return {"account": 7, "event": 1, "note": "new", "unknown": 0}
+
+    old, new = Release(), Release("optional")
+    async with make_runtime(quote, old.job, clock=clock).client():
+        handle = await aj.chain(quote.step(), old.job.step(event=2)).dispatch()
+    jobs = [quote, new.job] if has_link else [quote]
+    async with make_runtime(new.job, clock=clock).client(), make_runtime(*jobs, clock=clock) as runtime:
+        await clock.advance(5)
+        assert (await runtime.runs.get(handle.id)).payload == {"account": 7, "event": 2, "note": "new"}
+
+
+async def test_link_waits_only_for_a_version_that_is_deployed(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock
+) -> None:
+    a, b = (Release(name=name) for name in "ab")
+    new_a, new_b = (Release("value", name=name) for name in "ab")
+    async with make_runtime(a.job, b.job, clock=clock).client():
+        handle = await aj.chain(a.job.step(a.item()), b.job.step()).dispatch()
+    async with make_runtime(new_b.job, clock=clock):
+        pass
+    async with make_runtime(new_a.job, clock=clock) as runtime:
+        await clock.advance(5)
+        assert "newest version" in str((await runtime.runs.explain(handle.id)).reasons)
+    async with make_runtime(new_a.job, b.job, clock=clock):
+        await clock.advance(60)
+    assert b.calls == [1]
+
+
+@pytest.mark.parametrize("has_child", [True, False])
+async def test_checkpointed_step_finds_the_effects_of_0_1(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, has_child: bool
+) -> None:
+    child = Release()
+
+    async def fan_out(ctx: aj.DurableContext) -> None:
+        await ctx.checkpoint(page=1)
+        await child.dispatch(runtime)
+        await runtime.runs.send(ctx.run_id, "sent")
+        if ctx.attempt == 1:
+            raise ConnectionError
+
+    @aj.job("parent", retry=aj.Retry(2, aj.Fixed(10)))
+    async def parent(ctx: aj.DurableContext) -> None:
+        await ctx.step("fan-out", fan_out, ctx)
+
+    async with make_runtime(parent, *([child.job] if has_child else []), clock=clock) as runtime:
+        handle = await parent.dispatch()
+        await clock.advance(1)
+        [run] = await runtime.runs.list(job="apply")
+        old_key = str(run.idempotency_key).rpartition(":")[0]
+        async with runtime.store.engine.begin() as tx:
+            await tx.execute(update(runs).where(runs.c.id == run.id).values(idempotency_key=old_key))
+        await clock.advance(20)
+        assert (await handle.run()).state == "succeeded"
+        assert len(await runtime.runs.list(job="apply")) == 1
+        [message] = await runtime.store.inbox.list_for_run(handle.id)
+        assert str(message.key).count(":") == old_key.count(":")
 
 
 async def test_step_does_not_repeat_its_dispatches(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:

@@ -30,6 +30,7 @@ from actorjobs._store.limits.ordering import Head
 from actorjobs._store.limits.positions import OrderStatus
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
+from actorjobs._store.workflows.dependencies import INCOMPATIBLE_INPUT_PREFIX
 from actorjobs._support.text import plural
 from actorjobs._worker.recovery.lock_file import read_lock
 from actorjobs.errors import StepFailed, WorkerIncompatible
@@ -316,10 +317,12 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
     if run.replayed_as is not None:
         yield run.state.value, f"It has been superseded by run {run.replayed_as}."
     elif run.state in REOPENABLE:
-        yield run.state.value, _advise_recovery(snapshot)
+        yield run.state.value, _advise_recovery(run, snapshot)
 
 
-def _advise_recovery(snapshot: RunSnapshot) -> str:
+def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
+    if (run.reason or "").startswith(INCOMPATIBLE_INPUT_PREFIX):
+        return "To continue the chain, call `runtime.runs.replay(run_id, payload=...)`."
     if snapshot.recovery.advice:
         return snapshot.recovery.advice
     # The dashboard recognizes CLI hints by their leading backtick and omits them.
@@ -462,6 +465,8 @@ def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
             yield "blocked", f"It is waiting for {plural(omitted, 'more run')}."
         elif not snapshot.dependencies:
             yield "blocked", "It has no dependencies left and is about to be unblocked."
+        elif all(dependency.state == RunState.SUCCEEDED for dependency in snapshot.dependencies):
+            yield "blocked", "If it stays blocked, it needs a worker with its job's newest version and encryption keys."
         if run.id in snapshot.failed_dependencies:
             failed_id = snapshot.failed_dependencies[run.id]
             yield "blocked", f"It is blocked by {failed_id}, which has failed and must be retried."

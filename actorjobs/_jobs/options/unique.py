@@ -139,7 +139,6 @@ class Unique:
         arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
         arguments.pop("defaults", None)  # Added for chain links with a partial payload.
         arguments.pop("optional", None)  # Added by `with_optional_fields`.
-        arguments.pop("superseded", None)  # Added by `supersede`.
         unknown = arguments.keys() - {"by", "while_", "period", "on_conflict", "max_wait"}
         if unknown:
             raise InvalidOption(
@@ -159,7 +158,7 @@ def check_unique_fields(rule: Unique, available: Iterable[str]) -> None:
 
 
 def digest_default(value: Any) -> str:
-    """Hash a JSON value, because rules are stored unencrypted and a default may be secret."""
+    """Hash a JSON value, because job histories are stored unencrypted and a default may be secret."""
     return sha256(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)).hexdigest()[:16]
 
 

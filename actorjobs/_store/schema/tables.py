@@ -232,6 +232,7 @@ runs = Table(
     # The dispatched payload of a run with an idempotency key, once `ContinueAsNew` has replaced it.
     Column("first_payload", LongText),
     Column("first_version", Integer),
+    Column("former_relations", LongText),  # What a superseded run gets back if its successor is withdrawn.
 )
 
 

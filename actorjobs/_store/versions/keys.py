@@ -15,16 +15,16 @@ from typing import Any, Final
 from sqlalchemy import ColumnElement, Connection, String, bindparam, func, select, update
 
 from actorjobs._codec import decode
-from actorjobs._jobs.options.unique import HASH_LENGTH, payload_digest, version_prefix
-from actorjobs._jobs.versions.payloads import compute_unique_digest, has_same_arguments
+from actorjobs._jobs.options.unique import HASH_LENGTH, payload_digest, version_prefix, with_optional_fields
+from actorjobs._jobs.versions.payloads import compute_unique_digest, convert_payload, has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE
-from actorjobs._model.run import Envelope, RunState, has_exclusive_key
+from actorjobs._model.run import Envelope, Run, RunState, has_exclusive_key
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import EPOCH, among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRun, digest_at, has_same_body_format, is_same_payload
 from actorjobs._store.sql.rows import Row, row_to_run
-from actorjobs.errors import InvalidOption, RunStateConflict, WorkerIncompatible
+from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 PAGE_SIZE: Final = 2000
 _CONTENT: Final = slice(len(version_prefix(2)), HASH_LENGTH)
@@ -93,7 +93,7 @@ def _align_digests(context: StoreContext, connection: Connection, new: Sequence[
     job = context.jobs.definitions.get(first.job)
     legacy: list[str] = []  # Before schema 0003, digests included the fields that had their defaults.
     for envelope, row in new:
-        config = envelope.unique or {}
+        config = _complete_rule(context, envelope, envelope.unique or {})
         arguments = envelope.version, envelope.payload, envelope.constructor_args
         _set_hash(row, compute_unique_digest(job, config, *arguments))
         if envelope.version > 1:
@@ -105,20 +105,53 @@ def _align_digests(context: StoreContext, connection: Connection, new: Sequence[
     holders += _fetch_other_versions(context, connection, first)
     unreadable = _convert_digests(context, connection, first, holders) if holders else []
     by_content = {holder["unique_digest"][_CONTENT]: holder["unique_digest"] for holder in unreadable}
+    obstacle = next((holder for holder in unreadable if not _has_comparable_key(context, first, holder)), None)
     errors: dict[str, RunStateConflict] = {}
     for envelope, row in new if unreadable else ():
         if digest := by_content.get(row["unique_digest"][_CONTENT]):
             _set_hash(row, digest)
-        else:
-            errors[row["id"]] = incomparable_error(envelope, unreadable[0]["id"], unreadable[0]["version"])
+        elif obstacle is not None:
+            action = "delete" if obstacle["state"] == RunState.SUCCEEDED else "cancel"
+            remedy = f", or release that run's key with `actorjobs runs {action} {obstacle['id']}`"
+            errors[row["id"]] = incomparable_error(envelope, obstacle["id"], obstacle["version"], remedy)
     return errors
 
 
-def incomparable_error(envelope: Envelope, run_id: str, version: int) -> RunStateConflict:
+def _complete_rule(context: StoreContext, run: Run | Envelope, config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Restore what `to_stored_rule` has removed."""
+    optional = context.jobs.get(run.job).optional_in(run.version)
+    return config if "optional" in config else with_optional_fields(config, optional)
+
+
+def _has_comparable_key(context: StoreContext, envelope: Envelope, holder: Row) -> bool:
+    """Return `True` if this code computes the same key for a succeeded run of a rolled-back version.
+
+    An upcast may still have changed the key's value, so this does not apply where the
+    caller can wait for newer code or cancel the run.
+    """
+    job = context.jobs.definitions.get(envelope.job)
+    _, deployed = context.jobs.get(envelope.job).current
+    if job is None or deployed > job.version or holder["state"] != RunState.SUCCEEDED:
+        return False
+    run = row_to_run(holder)
+    config = envelope.unique or {}
+    payload = run.payload
+    with suppress(InvalidOption, PayloadInvalid, TypeError):
+        if by := config.get("by"):  # Only the compared fields have to be valid in this version.
+            names = (name.partition(".")[0] for name in by)
+            payload = {**envelope.payload, **{name: payload[name] for name in names if name in payload}}
+        payload = convert_payload(job, payload, job.version)
+        digest = compute_unique_digest(job, config, job.version, payload, run.constructor_args)
+        return bool(digest[_CONTENT] == holder["unique_digest"][_CONTENT])
+    return False
+
+
+def incomparable_error(envelope: Envelope, run_id: str, version: int, remedy: str = "") -> RunStateConflict:
     """Return the error for a dispatch that may duplicate a run of another version."""
     return WorkerIncompatible(
         f"This dispatch of {envelope.job} has version {envelope.version}, and may duplicate run {run_id}, whose "
-        f"version {version} this process cannot read. Dispatch from a process that has the newest version of the job."
+        f"version {version} this process cannot read. "
+        f"Dispatch from a process that has the newest version of the job{remedy}."
     )
 
 
@@ -173,7 +206,7 @@ def _convert_digests(
             if run.state not in REOPENABLE:
                 unreadable.append(row)
         elif run.corruption is None:
-            config = decode(row["uniqueness_config"])
+            config = _complete_rule(context, run, decode(row["uniqueness_config"]))
             payload = {**config["defaults"], **run.payload} if config.get("defaults") else run.payload
             with suppress(InvalidOption):  # `ContinueAsNew` may have removed a compared field.
                 digest = compute_unique_digest(job, config, run.version, payload, run.constructor_args)

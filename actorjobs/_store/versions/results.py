@@ -70,7 +70,7 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
     Raises:
         PayloadInvalid: The payload cannot be converted to a single version.
     """
-    link = LinkInput(row["payload"], row["version"], orjson.loads(row["input_fields"]), row["result"])
+    link = LinkInput(row["payload"], row["version"], _list_input_fields(context, connection, row), row["result"])
     job = context.jobs.definitions.get(row["job"])
     returned = row["result_version"] or row["upstream_version"]
     expected = row["source_version"] or row["upstream_version"]
@@ -83,7 +83,7 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
     context.jobs.load(connection, [row["job"], row["upstream_job"]])
     history = context.jobs.get(row["job"])
     source = context.jobs.get(row["upstream_job"])
-    newest = max(history.version, link.version)
+    newest = max(_find_deployed_version(context, row, max(returned, expected)), link.version)
     if newest == (link.version if returned > expected else 1):
         return link.merge()  # Only the previous job has changed.
     if job is None or job.version < newest:
@@ -91,9 +91,42 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
     if source.version == max(returned, expected):
         if returned > expected and history.release <= source.release:
             return link.merge_newer(job)
-        if returned == expected - 1 and link.version == newest and history.release <= source.release:
+        if returned == expected - 1 and link.version >= history.version and history.release <= source.release:
             return link.merge_older(job, newest - 1) if history.release == source.release else link.merge()
     raise PayloadInvalid(f"the chain was dispatched for version {expected} of that job, but version {returned} ran")
+
+
+def _list_input_fields(context: StoreContext, connection: Connection, row: Row) -> Sequence[str] | str:
+    """Return a link's `input_fields`, with any that its version has gained since the dispatch."""
+    fields: list[str] | str = orjson.loads(row["input_fields"])
+    if isinstance(fields, str) or not fields or not (row["result"] or "").startswith("{"):
+        return fields
+    unused = [name for name in orjson.loads(row["result"]) if name not in fields]
+    if not unused:
+        return fields
+    context.jobs.load(connection, [row["job"]])
+    accepted = set(context.jobs.get(row["job"]).optional_in(row["version"]))
+    job = context.jobs.definitions.get(row["job"])
+    if job is not None and job.version == row["version"]:
+        accepted.update(job.payload.fields or ())
+    return [*fields, *(name for name in unused if name in accepted)]
+
+
+def _find_deployed_version(context: StoreContext, row: Row, source_version: int) -> int:
+    """Return the version of a link's job that is deployed with this version of the previous job.
+
+    It is the newest version, unless that was rolled back.
+    """
+    history = context.jobs.get(row["job"])
+    job = context.jobs.definitions.get(row["job"])
+    if job is None or job.version >= history.version or job.version != history.current[1]:
+        return history.version
+    # An old worker that restarts during a deploy also sets `current`, so that alone proves no rollback.
+    if source := context.jobs.definitions.get(row["upstream_job"]):
+        is_rolled_back = source.version == source_version
+    else:
+        is_rolled_back = history.release != context.jobs.get(row["upstream_job"]).release
+    return job.version if is_rolled_back else history.version
 
 
 def set_link_version(connection: Connection, run_id: str, version: int) -> None:

@@ -56,7 +56,7 @@ class _Child(NamedTuple):
 class _Children:
     """The runs of one job that a step has dispatched in earlier attempts."""
 
-    job: Definition
+    job: Definition | None
     by_content: dict[tuple[object, str], _Child] = field(default_factory=dict[tuple[object, str], _Child])
     newer: Run | None = None
     """A run with a version that this code cannot read."""
@@ -65,12 +65,16 @@ class _Children:
         child = _Child(row_to_run(row), _parse_key(row["idempotency_key"]), row["deduplication_key"])
         for content in filter(None, (child.key.digest, self._normalize(child.run))):
             self.by_content.setdefault((content, child.key.position), child)
-        if child.run.version > self.job.version:
+        if self.job is not None and child.run.version > self.job.version:
             self.newer = child.run
 
     def find(self, envelope: Envelope, key: _Key) -> _Child | None:
-        if not self.by_content or (key.digest, key.position) in self.by_content:
-            return self.by_content.get((key.digest, key.position))
+        # In 0.1, only the digest covered the checkpoint.
+        for position in (key.position, key.position.partition(":")[0]):
+            if (key.digest, position) in self.by_content:
+                return self.by_content[key.digest, position]
+        if not self.by_content:
+            return None
         if not is_partial(envelope):
             return self.by_content.get((self._normalize(envelope), key.position))
         candidates = (child for child in self.by_content.values() if child.key.position == key.position)
@@ -78,7 +82,7 @@ class _Children:
 
     def _normalize(self, run: Run | Envelope) -> bytes | None:
         try:
-            return normalize_arguments(self.job, run)
+            return None if self.job is None else normalize_arguments(self.job, run)
         except PayloadInvalid:
             return None
 
@@ -99,7 +103,7 @@ class StepKeys:
         errors: dict[str, RunStateConflict] = {}
         parents: dict[str | None, Row | None] = {}
         for index, (envelope, row) in new.items():
-            if not has_content_key(envelope) or envelope.job not in self._context.jobs.definitions:
+            if not has_content_key(envelope):
                 continue
             if envelope.parent not in parents:
                 parents[envelope.parent] = _fetch_parent(connection, envelope.parent)
@@ -110,7 +114,7 @@ class StepKeys:
             children = self._load(connection, parent, envelope, key.step)
             if child := children.find(envelope, key):
                 # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
-                run_key = ":".join(key._replace(digest=child.key.digest))
+                run_key = ":".join(child.key._replace(owner=key.owner))
                 keys = {"idempotency_key": run_key, "deduplication_key": child.shared_key}
                 new[index] = envelope.model_copy(update=keys), row | keys
             elif children.newer is not None:
@@ -121,7 +125,7 @@ class StepKeys:
         cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
         children = self._cache.get(cache_key)
         if children is None:
-            children = _Children(self._context.jobs.definitions[envelope.job])
+            children = _Children(self._context.jobs.definitions.get(envelope.job))
             for owner in _iter_replayed(connection, parent):
                 is_of_step = (
                     runs.c.parent == owner,

@@ -59,6 +59,7 @@ Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
+INCOMPATIBLE_INPUT_PREFIX = "it cannot safely take the result of run"
 
 _ANY_PENDING = text(f"""
 SELECT 1 FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
@@ -496,7 +497,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
                 completed = complete_link(context, connection, row)
             except PayloadInvalid as error:
                 inputs.rejected[run_id] = (
-                    f"it cannot safely take the result of run {row['depends_on_id']} from another release, because "
+                    f"{INCOMPATIBLE_INPUT_PREFIX} {row['depends_on_id']} from another release, because "
                     f"{error}. Replay this run with a complete payload"
                 )
                 continue

@@ -218,7 +218,10 @@ def reacquire_unique_key(context: StoreContext, connection: Connection, row: Row
     if acquire_unique_key(context, connection, row, digest, **values):
         return None
     holder_id = find_holder(context, connection, row, digest) or ""
+    advice = "Wait for the other run to finish."
+    if config.get("period"):
+        advice = "A run that succeeds keeps the key of its period. To repeat the work, dispatch it in a later period."
     return DuplicateRun(
-        f"Run {row['id']} needs a unique key that run {holder_id} holds. Wait for the other run to finish.",
+        f"Run {row['id']} needs a unique key that run {holder_id} holds. {advice}",
         run_id=str(holder_id),
     )

@@ -19,7 +19,7 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, and_, case, delete, func, select, update
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._codec import decode, decode_error, encode, encode_error
+from actorjobs._codec import decode, decode_error, encode_error
 from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.payloads import compute_unique_digest
@@ -101,9 +101,7 @@ def supersede(context: StoreContext, connection: Connection, newer: NewRun) -> N
     is_unsuccessful = runs.c.state != RunState.SUCCEEDED.value
     older = (
         connection.execute(
-            select(*KEY_COLUMNS, runs.c.unique_digest, runs.c.uniqueness_config).where(
-                *_started_duplicates(context, newer), is_unsuccessful
-            )
+            select(*KEY_COLUMNS, runs.c.unique_digest).where(*_started_duplicates(context, newer), is_unsuccessful)
         )
         .mappings()
         .all()
@@ -126,8 +124,7 @@ def _save_relations(connection: Connection, row: Row, newer: NewRun) -> None:
         "newer_batch": newer[0].batch,
         "dependents": list(connection.scalars(query)),
     }
-    config = decode(row["uniqueness_config"]) | {"superseded": relations}
-    update_run(connection, row, uniqueness_config=orjson.dumps(config).decode())
+    update_run(connection, row, former_relations=orjson.dumps(relations).decode())
 
 
 def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> list[Row]:
@@ -148,12 +145,11 @@ def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> li
 
 
 def _reinstate(connection: Connection, row: Row, newer: Row) -> Row:
-    config = decode(row["uniqueness_config"] or "{}")
-    relations = config.pop("superseded", None)
+    relations = decode(row["former_relations"] or "null")
     if relations is None:
         return newer
     batch = relations["batch"]
-    values = {"unique_digest": relations["digest"], "uniqueness_config": encode(config), "batch": batch}
+    values = {"unique_digest": relations["digest"], "former_relations": None, "batch": batch}
     update_run(connection, row, **values, replayed_as=None, reason=func.nullif(runs.c.reason, SUPERSEDED))
     on_newer = dependencies.c.depends_on_id == newer["id"]
     inherited = update(dependencies).where(on_newer, among(dependencies.c.dependent_id, relations["dependents"]))

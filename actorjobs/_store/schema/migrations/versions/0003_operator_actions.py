@@ -51,6 +51,7 @@ def _define_columns(dialect: sa.Dialect) -> list[tuple[str, sa.Column[Any]]]:
         (_TABLE, sa.Column("result_version", sa.Integer)),
         (_TABLE, sa.Column("first_payload", text)),
         (_TABLE, sa.Column("first_version", sa.Integer)),
+        (_TABLE, sa.Column("former_relations", text)),
         ("actorjobs_dependencies", sa.Column("source_version", sa.Integer)),
         ("actorjobs_jobs", sa.Column("original_name", _string(dialect, 128))),
         ("actorjobs_jobs", sa.Column("history", text)),
