@@ -454,7 +454,7 @@ class Runs:
             for child in await self._store.runs.get_each(group):
                 if isinstance(child, Run):
                     await self._guard.run("cancel", child)
-        [run] = await self._cancel([before.id], reason, by, force=force)
+        [run] = await self._cancel([before.id], reason, by, force=force, single=True)
         if run is not None:
             await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason, by=by)
         for group in groups:
@@ -464,10 +464,10 @@ class Runs:
         return run or await self._store.runs.get(run_id)
 
     async def _cancel(
-        self, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool
+        self, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool, single: bool = False
     ) -> Sequence[Run | None]:
         """Cancel runs, and return each one that has changed."""
-        changed = await self._store.runs.cancel_many(run_ids, reason, by, force=force)
+        changed = await self._store.runs.cancel_many(run_ids, reason, by, force=force, single=single)
         for run in filter(None, changed):
             event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
             self._events.run_changed(event, run, reason=reason, by=by, force=force or None)

@@ -40,7 +40,7 @@ from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs._store.workflows.batches import purge_batches
 from actorjobs._store.workflows.graph import is_needed
 from actorjobs._store.workflows.inbox import purge_messages
-from actorjobs._store.workflows.uniqueness import reinstate_superseded
+from actorjobs._store.workflows.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs.errors import StorePermissionDenied
 
 DEAD_WORKER_RETENTION = timedelta(days=1)
@@ -84,7 +84,7 @@ class Retention(Repository):
         """Expire up to `limit` waiting runs whose start deadline has passed."""
         now = self._context.now(connection)
         overdue = (
-            select(*(runs.c[name] for name in SUMMARY_COLUMNS))
+            select(*(runs.c[name] for name in SUMMARY_COLUMNS), runs.c.namespace, runs.c.unique_digest)
             .where(runs.c.namespace == self._context.namespace, text(WAITING_SQL), runs.c.expires_at <= now)
             .order_by(runs.c.id)
             .limit(limit)
@@ -92,6 +92,7 @@ class Retention(Repository):
         )
         query = self._context.dialect.index_hint(overdue, runs, "actorjobs_runs_expiring")
         rows = reinstate_superseded(connection, connection.execute(query).mappings().all())
+        rows = reopen_superseded(connection, rows, now)
         ids = [row["id"] for row in rows]
         if ids:
             values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}

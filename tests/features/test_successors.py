@@ -596,3 +596,37 @@ async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
         await clock.advance(60)
         outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
         assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("action", ["cancel", "delete", "expire", "bulk", "batch"])
+async def test_failed_run_regains_its_retries_if_only_its_duplicate_is_withdrawn(
+    every_url: str, clock: aj.VirtualClock, action: str
+) -> None:
+    @aj.job("reopened:index", retry=aj.Retry(3, aj.Fixed(1)), unique=aj.Unique(while_="queued"))
+    async def index(ctx: aj.JobContext) -> None:
+        if ctx.attempt < 3:
+            await clock.sleep(5)
+            raise ConnectionError
+
+    async with aj.Runtime(store=every_url, jobs=[index, follow], clock=clock) as runtime:
+        async with runtime.batch("index") as batch:
+            original = await batch.dispatch(index)
+        dependent = await follow.options(after=[original]).dispatch("index")
+        await clock.settle()
+        await runtime.queues.pause("default")
+        duplicate = await index.options(expires_in=10).dispatch()
+        await clock.advance(6)
+        assert (await runtime.runs.get(original.id)).state == "canceled"
+        await {
+            "cancel": duplicate.cancel,
+            "delete": lambda: runtime.runs.delete(duplicate.id),
+            "expire": lambda: clock.advance(100),
+            "bulk": lambda: runtime.runs.cancel_many(job=index.name),
+            "batch": lambda: runtime.batches.cancel(batch.id),
+        }[action]()
+        await runtime.queues.resume("default")
+        await clock.advance(20)
+        outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
+        expected = ["canceled", "canceled", "failed"] if action in ("bulk", "batch") else ["succeeded"] * 3
+        assert [outcome.state.value for outcome in outcomes] == expected

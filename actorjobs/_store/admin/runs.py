@@ -67,7 +67,7 @@ from actorjobs._store.workflows.rewind import (
 )
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
-from actorjobs._store.workflows.uniqueness import reinstate_superseded
+from actorjobs._store.workflows.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.workflows.waits import find_deadlock
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
@@ -352,21 +352,30 @@ class RunStore(Repository):
             The run after the change. A finished run is returned unchanged.
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
-        changes.cancel(connection, [row], self._context.now(connection), reason, by, force=force)
+        changes.cancel(connection, [row], self._context.now(connection), reason, by, force=force, single=True)
         return self._get(connection, run_id)
 
     @writes
     def cancel_many(
-        self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool = False
+        self,
+        connection: Connection,
+        run_ids: Sequence[str],
+        reason: str | None,
+        by: str | None,
+        *,
+        force: bool = False,
+        single: bool = False,
     ) -> Sequence[Run | None]:
-        """Cancel runs in one transaction.
+        """Cancel runs in one transaction. For `single`, see `transitions.cancel`.
 
         Returns:
             For each ID, the updated run, or `None` if the run is missing, finished or
                 already being canceled.
         """
         rows = self._lock_rows(connection, run_ids)
-        changed = changes.cancel(connection, rows, self._context.now(connection), reason, by, force=force)
+        changed = changes.cancel(
+            connection, rows, self._context.now(connection), reason, by, force=force, single=single
+        )
         return self._reread(connection, run_ids, changed)
 
     @writes
@@ -502,7 +511,7 @@ class RunStore(Repository):
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
             raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
-        if not self._delete(connection, [row]):
+        if not self._delete(connection, reopen_superseded(connection, [row], self._context.now(connection))):
             raise RunStateConflict(
                 f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
                 "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "

@@ -25,6 +25,7 @@ from actorjobs._store.workflows.uniqueness import (
     find_holder,
     prepare_unique_key,
     reinstate_superseded,
+    reopen_superseded,
 )
 from actorjobs._store.workflows.wakeups import wake
 from actorjobs.errors import DuplicateRun, RunStateConflict
@@ -38,11 +39,13 @@ def cancel(
     by: str | None,
     *,
     force: bool = False,
+    single: bool = False,
 ) -> list[Row]:
     """Cancel waiting runs, and request cancellation of the runs that have started.
 
     A run with a journal is woken so that it can compensate, unless `force` is set. A
     dead letter that holds its `Ordered` key is canceled too, which frees the key.
+    `single` means that the caller named one run, so the run that it superseded is reopened.
 
     Returns:
         The rows that were affected, with their new `state`.
@@ -54,6 +57,8 @@ def cancel(
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
     if finished:
         finished = reinstate_superseded(connection, finished)
+        if single:
+            finished = reopen_superseded(connection, finished, now)
         _finish(connection, finished, RunState.CANCELED, now, reason, by)
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}

@@ -26,14 +26,15 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
-from actorjobs._store.context import StoreContext, fence_conditions, record_event, update_run
+from actorjobs._store.context import StoreContext, fence_conditions, finished_digest, record_event, update_run
+from actorjobs._store.limits.positions import pin
 from actorjobs._store.schema.columns import among, id_text
-from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, dependencies, runs
+from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
 from actorjobs._store.versions.keys import prepare_keys, same_job_and_tenant
 from actorjobs._store.workflows.graph import find_journaled
-from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_relations
+from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
 from actorjobs.errors import PayloadInvalid
 
 PRESERVED_COLUMNS = (
@@ -125,6 +126,54 @@ def _save_relations(connection: Connection, row: Row, newer: NewRun) -> None:
         "dependents": list(connection.scalars(query)),
     }
     update_run(connection, row, former_relations=orjson.dumps(relations).decode())
+
+
+def reopen_superseded(connection: Connection, withdrawn: Sequence[Row], now: datetime) -> list[Row]:
+    """Reopen the runs that gave up their retries for duplicates that will never start.
+
+    Bulk operations do not call this, because they must leave no new work behind.
+
+    Returns:
+        The rows of `withdrawn`, without the batches that they had taken over.
+    """
+    rows = {row["id"]: row for row in withdrawn}
+    # A duplicate that has started may have written newer data, which a retry would overwrite.
+    unstarted = [row for row in withdrawn if not row["attempt"] and (row["unique_digest"] or "").endswith("q")]
+    for row in _lock_superseded(connection, unstarted) if unstarted else ():
+        newer = rows[row["replayed_as"]]
+        if _may_reopen(connection, row):
+            update_run(connection, newer, unique_digest=finished_digest(connection))
+            rows[newer["id"]] = _reinstate(connection, row, newer)
+            pin(connection, [row], now)
+            update_run(connection, row, **reopened_values(now), unique_digest=newer["unique_digest"])
+            record_event(connection, [row], "reopened", RunState.QUEUED, now, f"run {newer['id']} will not start")
+    return list(rows.values())
+
+
+def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> Iterable[Row]:
+    """Lock the latest run that was canceled only in favor of each of these runs."""
+    conditions = (
+        runs.c.namespace == newer[0]["namespace"],
+        as_indexed(LISTED_SQL),
+        runs.c.state == RunState.CANCELED.value,
+        among(runs.c.replayed_as, [row["id"] for row in newer]),
+        runs.c.reason == SUPERSEDED,
+        runs.c.cancel_requested_at.is_(None),
+    )
+    # Find the runs before locking them, because MySQL locks every row that it scans.
+    found = connection.execute(select(runs.c.id, runs.c.replayed_as).where(*conditions).order_by(runs.c.id))
+    for run_id in sorted({row.replayed_as: row.id for row in found}.values()):
+        query = select(runs).where(runs.c.id == run_id, *conditions).with_for_update()
+        yield from connection.execute(query).mappings().all()
+
+
+def _may_reopen(connection: Connection, row: Row) -> bool:
+    """Return `True` if a run was superseded while it ran, and its batch was not canceled."""
+    relations = decode(row["former_relations"] or "null")
+    if relations is None or relations["batch"] is None:
+        return relations is not None
+    query = select(batches.c.canceled_at).where(batches.c.id == parse_batch_id(relations["batch"]))
+    return connection.scalar(query) is None
 
 
 def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> list[Row]:
