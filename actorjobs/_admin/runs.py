@@ -434,7 +434,8 @@ class Runs:
                 any depth. Runs that it dispatches while compensating are not canceled.
             force: Whether to stop a durable run without letting it compensate, even in
                 the middle of a step. This also releases the `Concurrency` and `Ordered`
-                keys of a run whose thread is still running.
+                keys of a run whose thread is still running, and dismisses a dead letter
+                that has started to compensate.
 
         Returns:
             The run after the change.
@@ -755,7 +756,13 @@ class Runs:
             self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def retry(
-        self, run_id: str, *, reason: str | None = None, by: str | None = None, from_step: str | None = None
+        self,
+        run_id: str,
+        *,
+        reason: str | None = None,
+        by: str | None = None,
+        from_step: str | None = None,
+        force: bool = False,
     ) -> Run:
         """Requeue a dead-lettered, canceled or expired run.
 
@@ -774,24 +781,31 @@ class Runs:
                 `acting_as` takes precedence.
             from_step: The step to restart from. That step and all later steps are
                 executed again.
+            force: Whether to retry from `from_step` even though the run may have
+                compensated. You assert that nothing before that step was undone. The
+                repeated steps keep their idempotency keys. Requires `from_step`.
 
         Returns:
             The run after the change.
 
         Raises:
             RunNotFound: The run does not exist.
-            RunStateConflict: The run is not dead-lettered, canceled or expired, it has
-                compensated, or an awaited run that made it fail has not been recovered.
+            RunStateConflict: The run is not dead-lettered, canceled or expired, it or an
+                ancestor has compensated, or an awaited run that made it fail has not been
+                recovered.
             DuplicateRun: Another run holds the unique key of this run.
             InvalidOption: An argument is invalid, or the run has no step `from_step`.
             PolicyDenied: The policy denies the `retry` action.
         """
         check_strings(reason=reason, by=by)
+        if force and from_step is None:
+            raise InvalidOption("A forced retry requires the step to restart from. Pass from_step, or --from-step.")
         await self._check_allowed("retry", run_id)
         await self._check_step(run_id, from_step)
-        run = await self._store.runs.reopen(run_id, reason, by, from_step)
+        run = await self._store.runs.reopen(run_id, reason, by, from_step, force=force)
         self._events.run_changed("reopened", run, reason=reason, by=by)
-        await self._audit.record_for_run(run, "retry", reason=reason, by=by)
+        suffix = f" from step {from_step!r} by force" if force else ""
+        await self._audit.record_for_run(run, "retry", suffix, reason=reason, by=by)
         return run
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
@@ -1014,7 +1028,7 @@ class Runs:
         Raises:
             RunNotFound: The run does not exist.
             RunStateConflict: The run is running, another run may still read its outcome,
-                or it has an idempotency key and has been replayed or has compensated.
+                or it has an idempotency key and has been replayed or may have compensated.
             PolicyDenied: The policy denies the `delete` action.
         """
         run = await self._store.runs.get(run_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -67,10 +68,28 @@ async def parent(ctx: aj.DurableContext) -> None:
     await ctx.wait_for(await ctx.dispatch("order", saga))
 
 
+@aj.job("recovery:grandparent", retry=ONCE)
+async def grandparent(ctx: aj.DurableContext) -> None:
+    await ctx.wait_for(await ctx.dispatch("parent", parent))
+
+
+@aj.job("recovery:best_effort", retry=ONCE)
+async def best_effort(ctx: aj.DurableContext, how: str) -> None:
+    try:
+        await ctx.step("ship", call, "ship")
+    except aj.StepFailed:
+        if how == "step":
+            with suppress(aj.StepFailed):
+                await ctx.step("undo", call, "pack")
+        else:
+            await ctx.dispatch("undo", pack.options(idempotency_key="7") if how == "keyed child" else pack)
+        raise
+
+
 @pytest.fixture
 async def harness(every_url: str) -> AsyncIterator[JobHarness]:
     keys.clear()
-    async with JobHarness(saga, pack, fallback, parent, store=every_url) as harness:
+    async with JobHarness(saga, pack, fallback, parent, grandparent, best_effort, store=every_url) as harness:
         yield harness
 
 
@@ -98,6 +117,8 @@ async def test_compensated_run_can_only_start_over(harness: JobHarness, cause: s
     assert len((await runs.retry_many(job=saga.name)).failed) == 1
     assert "runs retry" not in str((await runs.explain(run.id)).reasons)
     assert "individually" in (await runs.replay_many(job=saga.name)).failed[0][1]
+    with pytest.raises(aj.RunStateConflict, match="individually"):
+        await saga.options(idempotency_key="7", on_failed_key="new").dispatch()
     assert (await runs.delete_many(job=saga.name)).skipped == 1
     await perform(harness, runs.replay(run.id))
     assert done == UNDONE + SHIPPED
@@ -105,15 +126,14 @@ async def test_compensated_run_can_only_start_over(harness: JobHarness, cause: s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["replay", "from the first step", "dispatch"])
+@pytest.mark.parametrize("how", ["replay", "from the first step"])
 async def test_keys_change_after_each_compensation_and_only_then(harness: JobHarness, how: str) -> None:
     keyed = saga.options(idempotency_key="7", on_failed_key="new")
     runs = harness.runtime.runs
     first = await perform(harness, keyed.dispatch(), "charge")
     for outage in ("ship", "charge", "ship", ""):
         from_step = None if how == "replay" else "charge"
-        action = keyed.dispatch() if how == "dispatch" else runs.replay(first.id, from_step=from_step)
-        await perform(harness, action, outage)
+        await perform(harness, runs.replay(first.id, from_step=from_step), outage)
     await perform(harness, runs.replay(first.id))
     assert done == UNDONE * 2 + SHIPPED
 
@@ -137,12 +157,15 @@ async def test_unfinished_compensation_can_only_be_finished(harness: JobHarness,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["retry", "replay"])
 @pytest.mark.parametrize("cause", ["bug", "ship", "slow ship"])
-async def test_fallback_is_not_a_compensation(harness: JobHarness, cause: str, how: str) -> None:
+async def test_run_continues_only_through_its_fallback(harness: JobHarness, cause: str) -> None:
+    runs = harness.runtime.runs
     run = await perform(harness, fallback.dispatch(), "email", cause)
     await perform(harness, run.cancel(force=True))
-    await perform(harness, getattr(harness.runtime.runs, how)(run.id), "email")
+    for action in (runs.replay(run.id), runs.retry(run.id, from_step="email")):
+        with pytest.raises(aj.RunStateConflict, match="may have undone"):
+            await action
+    await perform(harness, runs.retry(run.id))
     assert done == ["charge", "text", "ship"]
 
 
@@ -178,6 +201,103 @@ async def test_parent_of_a_deleted_child_is_retried_from_its_dispatch(harness: J
         await runs.retry(run.id)
     await perform(harness, runs.retry(run.id, from_step="order"))
     assert done == SHIPPED
+
+
+@pytest.mark.slow
+async def test_forced_retry_keeps_the_keys_and_is_audited(harness: JobHarness) -> None:
+    runs = harness.runtime.runs
+    run = await perform(harness, saga.dispatch(), "ship", "refund")
+    with pytest.raises(aj.InvalidOption, match="from_step"):
+        await runs.retry(run.id, force=True)
+    await perform(harness, runs.retry(run.id, from_step="charge", force=True))
+    assert ((await run.run()).state, done) == ("succeeded", SHIPPED)
+    assert any("from step 'charge' by force" in entry.target for entry in await harness.runtime.audit.list())
+
+
+@pytest.mark.slow
+async def test_failed_compensation_is_dismissed_only_by_force(harness: JobHarness) -> None:
+    run = await perform(harness, saga.dispatch(), "ship", "refund")
+    assert (await harness.runtime.runs.cancel(run.id)).state == "dead_lettered"
+    assert (await harness.runtime.runs.cancel(run.id, force=True)).state == "canceled"
+
+
+@pytest.mark.slow
+async def test_compensation_restricts_ancestors_and_descendants(harness: JobHarness) -> None:
+    runs = harness.runtime.runs
+    run = await perform(harness, grandparent.dispatch(), "pack")
+    [child] = await runs.list(job=pack.name)
+    for action in (
+        runs.retry(child.id),
+        runs.replay(child.id),
+        runs.replay(run.id),
+        runs.retry(run.id, from_step="parent"),
+    ):
+        with pytest.raises(aj.RunStateConflict, match="Recover that run"):
+            await action
+    for bulk in (runs.retry_many, runs.replay_many):
+        assert len((await bulk(state="dead_lettered")).failed) == 4
+    assert "`runs" not in str((await runs.explain(child.id)).reasons)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["step", "child", "keyed child"])
+async def test_ignored_failure_of_a_compensation_can_be_retried(harness: JobHarness, how: str) -> None:
+    runs = harness.runtime.runs
+    run = await perform(harness, best_effort.dispatch(how), "ship", "pack")
+    with pytest.raises(aj.RunStateConflict, match=r"unfinished|incomplete"):
+        await runs.replay(run.id)
+    await perform(harness, runs.replay_many(state="dead_lettered"), "pack")
+    await perform(harness, runs.retry_many(state="dead_lettered"))
+    assert done == ["pack"]
+    assert "It has compensated" in str((await runs.explain(run.id)).reasons)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ships", [True, False])
+async def test_resumed_run_bypasses_a_handled_step_only_by_force(sqlite_url: str, ships: bool) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await flaky("check")
+            if ships:
+                await ctx.step("ship", do, "ship")
+        except OSError:
+            await ctx.step("refund", do, "refund")
+        await ctx.sleep("survey", 4)
+
+    job = define(handler)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        run = await perform(harness, job.dispatch())
+        assert ((await run.run()).state, "ship" in done) == ("dead_lettered", False)
+        await perform(harness, harness.runtime.runs.retry(run.id, from_step="sleep(survey)", force=True))
+        assert ((await run.run()).state, "ship" in done) == ("succeeded", ships)
+
+
+async def refund_after_timeout(ctx: aj.DurableContext) -> None:
+    if await ctx.wait_for("approval", timeout=1) is None:
+        await ctx.step("refund", do, "refund")
+        raise aj.Fail("not approved")
+
+
+class OutOfStock(KeyError):
+    pass
+
+
+async def refund_and_translate(ctx: aj.DurableContext) -> None:
+    try:
+        await ctx.step("ship", do, "ship", aj.Fail("out of stock"))
+    except aj.StepFailed:
+        await ctx.step("refund", do, "refund")
+        raise OutOfStock from None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("handler", [refund_after_timeout, refund_and_translate])
+async def test_explain_offers_no_retry_that_would_call_nothing(sqlite_url: str, handler: Any) -> None:
+    job = define(handler)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        run = await perform(harness, job.dispatch())
+        explanation = await harness.runtime.runs.explain(run.id)
+        assert (explanation.run.state, "runs retry" in str(explanation.reasons)) == ("dead_lettered", False)
 
 
 async def wrap_failure(ctx: aj.DurableContext) -> None:

@@ -96,6 +96,10 @@ async def test_cancellation_passes_an_added_operation(sqlite_url: str, added: st
     await releases.deploy(order())
     change: dict[str, Any] = {where: ADDED[added]}
     finished = await releases.deploy(order(**change), "cancel")
+    if where == "second" and added == "result":  # The step might just as well follow a removed wait.
+        assert (finished.run.state, done) == ("dead_lettered", ["charge"])
+        assert "It has not compensated" in finished.error.message
+        finished = await releases.deploy(order(), "retry")
     assert (finished.run.state, effects()) == ("canceled", ["charge", "refund"])
     assert finished.states["wait_for(paid)"] == "canceled"
 
@@ -180,6 +184,30 @@ async def test_run_in_a_fallback_does_not_skip_an_added_operation(sqlite_url: st
     await releases.deploy(order(body=notify), seconds=1)
     waiting = await releases.deploy(order(first=ADDED[added], body=notify))
     assert (waiting.run.state, done) == ("scheduled", ["charge", "email", "text", "text"])
+
+
+@pytest.mark.slow
+async def test_inconclusive_dry_run_starts_no_step(sqlite_url: str) -> None:
+    releases = Releases(sqlite_url)
+    await releases.deploy(order())
+    finished = await releases.deploy(order(body=use_result), "cancel")
+    assert (finished.run.state, done) == ("canceled", ["charge", "refund"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("added", ["step", "result", "backoff", "child"])
+async def test_step_can_be_added_before_a_fallback(sqlite_url: str, added: str) -> None:
+    async def notify(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("email", do, "email", aj.Fail("bounced"))
+        except aj.StepFailed:
+            await ctx.step("text", do, "text")
+        await ctx.sleep("pause", 5)
+
+    releases = Releases(sqlite_url)
+    await releases.deploy(order(body=notify), seconds=1)
+    finished = await releases.deploy(order(first=ADDED[added], body=notify))
+    assert (finished.run.state, effects()) == ("succeeded", ["charge", "email", "text", "ship"])
 
 
 async def test_plain_handler_postpones_a_run_with_steps(every_url: str) -> None:

@@ -222,10 +222,10 @@ async def load_details(
         snapshot,
         rejected=[message for message in messages if message.state is MessageState.REJECTED],
         unread=[message.name for message in messages if message.state is MessageState.PENDING],
-        recovery=await store.journal.recovery(run.id) if journal and run.state in REOPENABLE else Recovery(),
     )
     if run.state in REOPENABLE:
-        snapshot = replace(snapshot, order=await store.limits.order_status(run.id))
+        recovery = await store.journal.recovery(run.id) if journal or run.parent else Recovery()
+        snapshot = replace(snapshot, recovery=recovery, order=await store.limits.order_status(run.id))
     if run.state not in WAITING:
         if run.attempt <= 1:
             return snapshot

@@ -340,6 +340,7 @@ def cancel(
 def retry(
     selection: Selection,
     from_step: FromStep = None,
+    force: Annotated[bool, typer.Option("--force", help="Assert that nothing before --from-step was undone.")] = False,
     reason: Reason = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
@@ -348,7 +349,9 @@ def retry(
 
     Each dead-lettered, canceled or expired run gets one more attempt.
     """
-    options = {"reason": reason, "by": BY} | check_single_run_options(selection, from_step=from_step)
+    options = {"reason": reason, "by": BY} | check_single_run_options(
+        selection, from_step=from_step, force=force or None
+    )
     change("retry", selection, Runs.retry, Runs.retry_many, app_name, as_json, **options)
 
 

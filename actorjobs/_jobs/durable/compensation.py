@@ -1,32 +1,44 @@
 """Decide the roles of journal entries, from the errors that the handler handles and raises.
 
-A step that starts while an error is being handled is recorded as compensating. It turns
-out to be a fallback if the handler continues, and a compensation if the error ends the
-handler.
+A step that starts while an error is being handled is recorded as compensating. It is a
+compensation if the error ends the handler. If the handler continues, the step may be a
+fallback or a compensation, and keeps the role `HANDLED`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Collection, Mapping
 from typing import cast
 
 from actorjobs._jobs.durable.branches import Branch
 from actorjobs._jobs.durable.position import UnreachedEntries
-from actorjobs._model.journal import COMPENSATION_ROLES, STEP_KINDS, Entry, Role, StepState
-from actorjobs.errors import Cancel, Fail, NotDurable
+from actorjobs._model.journal import (
+    COMPENSATION_ROLES,
+    FORCE_ADVICE,
+    STEP_KINDS,
+    Entry,
+    Role,
+    StepKind,
+    StepState,
+    is_followed,
+)
+from actorjobs.errors import NotDurable
 
-_BUGS = (AttributeError, LookupError, NameError, TypeError)
-"""The errors that interrupt an `except` block, as opposed to concluding it."""
+_BUGS = (AttributeError, IndexError, KeyError, NameError, TypeError, UnboundLocalError)
+"""The exact types of the errors that interrupt an `except` block, as opposed to concluding it."""
 
 
 class Compensation:
     """The errors of one call of the handler, and the steps that responded to them."""
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, entries: Collection[Entry] = ()) -> None:
         self.unreached = UnreachedEntries(entry for entry in entries if entry.role in COMPENSATION_ROLES)
         """The recorded compensating steps that the handler has yet to reach."""
+        self.handled = UnreachedEntries(entry for entry in entries if entry.role == Role.HANDLED)
+        """The steps with that role that the handler has yet to pass through again."""
         self.fallbacks: list[str] = []
-        """The steps after which the handler has continued, until their roles are cleared."""
+        """The steps after which the handler has continued, until their roles are updated."""
         self.refusal: NotDurable | None = None
         """The error for a handler that has tried to continue past its compensation."""
         self._recorded = set(self.unreached.entries)
@@ -51,6 +63,7 @@ class Compensation:
 
     def reach(self, name: str, kind: str, branch: Branch) -> None:
         """Handle the handler's arrival at an operation, whether or not it is recorded."""
+        self.handled.discard(name)
         was_compensating = self.unreached.discard(name)
         if branch.handled_error is not None:
             self._responses.add(name)
@@ -80,6 +93,34 @@ class Compensation:
         )
         return self.refusal
 
+    def next_handled_seq(self, branch: Branch) -> float:
+        """Return the `seq` of the first `HANDLED` step that a branch has yet to reach, or infinity."""
+        return min((entry.seq for entry in self.handled.in_sequence_with(branch)), default=math.inf)
+
+    def describe_bypass(self, action: str) -> str:
+        """Return the error message for an action that would bypass a `HANDLED` step."""
+        return (
+            f"The handler tried to {action} without passing through step {min(self.handled.entries)!r}, which "
+            "responded to an error and may have undone earlier steps. If a release has changed the handler, restore "
+            f"the path to that step, and retry the run. {FORCE_ADVICE}"
+        )
+
+    def default_roles(self, entries: Mapping[str, Entry], error: BaseException | None) -> dict[str, Role]:
+        """Return the roles that apply unless `conclude` assigns others. They allow automatic retries."""
+        roles = dict.fromkeys([*self._causes, *self.handled.entries], Role.HANDLED)
+        if error is None or type(error) in _BUGS or self._find_raised(error):
+            return roles
+        waits = (entry for entry in entries.values() if entry.kind == StepKind.WAIT)
+        last = max(waits, key=lambda entry: entry.seq, default=None)
+        if last is not None and last.state == StepState.DONE and last.source is None:
+            roles[last.name] = Role.UNCLEAR  # The steps after the timeout may have compensated for it.
+        return roles
+
+    def _find_raised(self, error: BaseException | None) -> set[str]:
+        """Return the entries whose failures led to an error."""
+        escaped = self.trace(error)
+        return {name for name, failure in self._failures.items() if id(failure) in escaped}
+
     def conclude(
         self, entries: Mapping[str, Entry], root: Branch, error: BaseException | None, *, overdue: bool
     ) -> dict[str, Role]:
@@ -88,25 +129,27 @@ class Compensation:
         causes = {id(cause): cause for cause in self._causes.values()}
         fatal = {key for key, cause in causes.items() if not escaped.isdisjoint(self.trace(cause))}
         steps = {name for name, cause in self._causes.items() if id(cause) in fatal and name in entries}
-        raised = {name for name, failure in self._failures.items() if id(failure) in escaped}
+        raised = self._find_raised(error)
         if error is None and (self.unreached.entries or self.refusal):
             self.refuse("return")
         if steps:
-            is_cut_short = isinstance(error, _BUGS) and error.__cause__ is None and id(error) not in causes
+            is_bug = error is not None and type(error) in _BUGS and error.__cause__ is None
+            is_cut_short = is_bug and id(error) not in causes
             return self._conclude_compensation(entries, steps, raised, cut_short=is_cut_short, overdue=overdue)
         if self.unreached.entries or self.refusal:
             return self._conclude_unreached(entries, raised)
-        is_deliberate = error is None or isinstance(error, Fail | Cancel)
-        unclear = (raised - root.setbacks) | (root.responses if is_deliberate and not raised else set[str]())
         repeated = set[str]() if error is None else (raised & root.setbacks if raised else root.setbacks)
-        return dict.fromkeys(unclear, Role.UNCLEAR) | dict.fromkeys(repeated, Role.RAISED)
+        return dict.fromkeys(raised - root.setbacks, Role.UNCLEAR) | dict.fromkeys(repeated, Role.RAISED)
 
     def _conclude_compensation(
         self, entries: Mapping[str, Entry], steps: set[str], raised: set[str], *, cut_short: bool, overdue: bool
     ) -> dict[str, Role]:
-        failed = raised & self._responses
+        failed = (raised & self._responses) | {name for name in steps if entries[name].state == StepState.FAILED}
         answered = {id(self._causes[name]) for name in steps}
-        stalled = {name for name in failed if id(self._failures[name]) not in answered}
+        done = [entries[name] for name in steps if entries[name].state == StepState.DONE]
+        # A later step may have taken the place of one whose failure was suppressed.
+        stalled = {name for name in failed - raised if not is_followed(entries[name], done)} | (failed & raised)
+        stalled = {name for name in stalled if id(self._failures.get(name)) not in answered}
         if overdue and any(entries[name].state == StepState.CANCELED for name in stalled):
             return dict.fromkeys(steps, Role.ABANDONED)  # The deadline would cancel every retry.
         if stalled or cut_short:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 from collections import defaultdict
@@ -35,6 +36,7 @@ from actorjobs._model.journal import (
     StepKind,
     StepState,
     are_concurrent,
+    is_followed,
 )
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, sole_error
@@ -231,22 +233,34 @@ class Journal:
             return False
         roles = self.compensation.conclude(self.entries, self._root, error, overdue=self._is_overdue)
         permanent = [self._permanent[key] for key in self.compensation.trace(error) & self._permanent.keys()]
-        assigned = {step: Role.REJECTED for _, step in permanent if step is not None} | roles
+        rejected = {step: Role.REJECTED for _, step in permanent if step is not None}
+        assigned = rejected | self.compensation.default_roles(self.entries, error) | roles
         await self._set_roles(
             {name: assigned.get(name) for name, entry in self.entries.items() if entry.role or name in assigned}
         )
         self._is_final = bool(roles or permanent)
         if self.compensation.refusal is not None and Role.STALLED not in roles.values():
             self.gate.fail(self.compensation.refusal)
-        elif self._passed is not None and not (roles or self._root.has_seen_cancel) and self.position.is_short:
+        elif error is None and self.compensation.handled.entries:
+            self.gate.fail(NotDurable(self.compensation.describe_bypass("return")))
+        elif (added := self._find_obstacle(roles)) and self.position.is_short:
             message = (
-                f"The handler ended after {self._passed!r}, which a release has added, before it could receive the "
-                "run's cancellation. It has not compensated. Let the handler reach its recorded operations, and retry."
+                f"The handler ended at {added!r}, which a release has added, before it reached the position at which "
+                "the run was canceled. It has not compensated. Let the handler reach its recorded operations, and "
+                "retry. If there is nothing to undo, delete the run."
             )
             fault = NotDurable(message)
             fault.__cause__ = error
             self.gate.fail(fault)
         return True
+
+    def _find_obstacle(self, roles: Mapping[str, Role]) -> str | None:
+        """Return an added operation that may have kept a canceled run from compensating."""
+        if not self._root.has_seen_cancel:
+            return None if roles else self._passed
+        canceled = self.entries.get(self.position.unplaced or "")
+        steps = (entry for entry in self.entries.values() if entry.kind in STEP_KINDS and entry.state != CANCELED)
+        return None if canceled is None or is_followed(canceled, steps) else canceled.name
 
     async def _set_roles(self, roles: Mapping[str, str | None]) -> None:
         changed = {
@@ -547,7 +561,8 @@ class Journal:
             self._unreached.clear()  # The remaining entries may belong to steps that no longer exist.
             return None
         self._unreached.discard(name)
-        self.position.reach(entry, branch)
+        before = self.compensation.next_handled_seq(branch) if self.position.is_dry_run else math.inf
+        self.position.reach(entry, branch, before=before)
         if entry.kind != kind:
             self.gate.reject(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
         if entry.state == PENDING:
@@ -568,7 +583,7 @@ class Journal:
         """
         compensation = self.compensation
         if compensation.fallbacks and not (self.position.is_dry_run or compensation.refusal):
-            roles = dict.fromkeys(compensation.fallbacks)
+            roles = dict.fromkeys(compensation.fallbacks, Role.HANDLED)
             compensation.fallbacks.clear()
             await self._set_roles(roles)
         self.gate.check()
@@ -577,8 +592,13 @@ class Journal:
         if is_forward and not (is_past or compensation.refusal or self.must_cancel(branch)):
             self.position.revoke_bypasses()
         course = Course.RUN
-        if self.position.is_dry_run or is_past or (is_forward and self.must_cancel(branch)):
-            course = self.position.locate(name, kind, branch, self.entries.get(name), compensating=is_past)
+        before = compensation.next_handled_seq(branch) if is_forward and kind in STEP_KINDS else math.inf
+        may_be_undone = is_past or before < math.inf
+        if self.position.is_dry_run or may_be_undone or (is_forward and self.must_cancel(branch)):
+            pending = self.entries.get(name)
+            course = self.position.locate(name, branch, pending, compensating=may_be_undone, before=before)
+        if course is Course.RUN and may_be_undone and not is_past:
+            self.gate.reject(compensation.describe_bypass(f"continue with {name!r}"))
         if course is Course.PASS:
             self._passed = name if self.must_cancel(branch) else None
             # The operation may depend on a message that has not arrived.
@@ -599,6 +619,8 @@ class Journal:
         self.position.stop_dry_run(complete=True)
         if self.compensation.unreached.entries:
             raise self.compensation.refuse("complete the run")
+        if self.compensation.handled.entries:
+            self.gate.reject(self.compensation.describe_bypass("complete the run"))
 
     def skip(self, name: str) -> Any:
         """Return the placeholder for the result of an operation that did not run."""

@@ -10,13 +10,13 @@ then called again.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, NoReturn
 
 from actorjobs._jobs.durable.branches import Branch
-from actorjobs._model.journal import Entry, StepKind, StepState, iter_forks
+from actorjobs._model.journal import Entry, StepState, iter_forks
 
 MAX_SKIPPED = 1000
 """The number of consecutive unrecorded operations that ends a dry run, which may be in a loop."""
@@ -95,6 +95,8 @@ class Position:
         self._may_bypass = True
         self.bypassed: set[str] = set()
         """The kinds of the added operations that this call has not waited for."""
+        self.unplaced: str | None = None
+        """An operation that may precede the run's position, but was not shown to."""
 
     @property
     def is_dry_run(self) -> bool:
@@ -111,11 +113,11 @@ class Position:
         self.bypassed.clear()
         self._unreached = UnreachedEntries(entry for entry in entries if entry.name not in self._removed)
 
-    def reach(self, entry: Entry, branch: Branch) -> None:
-        """Handle the handler's arrival at a recorded entry."""
+    def reach(self, entry: Entry, branch: Branch, *, before: float) -> None:
+        """Handle the handler's arrival at a recorded entry. See `locate` for `before`."""
         if entry.state != StepState.PENDING and not self._is_ahead.get(entry.name):
             branch.last_seq = entry.seq
-        is_evidence = self._unreached.discard(entry.name) and branch.handled_error is None
+        is_evidence = self._unreached.discard(entry.name) and branch.handled_error is None and entry.seq < before
         if is_evidence and self._dry_run is not None:
             ancestor: Branch | None = branch
             while ancestor is not None:
@@ -123,18 +125,20 @@ class Position:
                 ancestor.skipped.clear()
                 ancestor = ancestor.parent
 
-    def locate(self, name: str, kind: str, branch: Branch, pending: Entry | None, *, compensating: bool) -> Course:
-        """Return the course of an operation in a run that is canceled or compensating."""
+    def locate(self, name: str, branch: Branch, pending: Entry | None, *, compensating: bool, before: float) -> Course:
+        """Return the course of an operation in a run that is canceled or may have compensated."""
         if self._dry_run is None and name in self._is_ahead:
             return Course.PASS if self._is_ahead[name] else Course.RUN
-        unreached = self._unreached.in_sequence_with(branch)
+        # An entry at or after `before` can also be reached by bypassing a `HANDLED` step.
+        unreached = [entry for entry in self._unreached.in_sequence_with(branch) if entry.seq < before]
         if not compensating:
             unreached = [entry for entry in unreached if _may_follow(entry, branch, pending)]
         if self._dry_run is None:
             if not unreached:
                 return Course.RUN
-            needs_done = compensating or kind == StepKind.WAIT
-            self._dry_run = _DryRun(name, _is_likely_ahead(unreached, branch, needs_done=needs_done))
+            # An unfinished entry is no evidence, because a release may have renamed or removed it.
+            is_likely_ahead = any(entry.seq > branch.last_seq and entry.state == StepState.DONE for entry in unreached)
+            self._dry_run = _DryRun(name, is_likely_ahead)
             self._on_dry_run()
         if not self._dry_run.is_complete or (self._dry_run.operation in self._is_ahead and (pending or not unreached)):
             self.stop_dry_run()
@@ -170,18 +174,15 @@ class Position:
         is_conclusive = dry_run.is_complete and not isinstance(error, TypeError | ValueError)
         if is_conclusive:
             self._removed.update(self._unreached.entries)
-        self._is_ahead.setdefault(dry_run.operation, dry_run.is_likely_ahead and not is_conclusive)
+        is_ahead = self._is_ahead.setdefault(dry_run.operation, dry_run.is_likely_ahead and not is_conclusive)
+        if dry_run.operation and not (is_ahead or is_conclusive):
+            self.unplaced = dry_run.operation
 
 
 def _may_follow(entry: Entry, branch: Branch, pending: Entry | None) -> bool:
     """Return `False` for a completed entry that the handler has evidently moved past."""
     is_next = entry.seq > branch.last_seq and (pending is None or entry.seq < pending.seq)
     return is_next or entry.state != StepState.DONE
-
-
-def _is_likely_ahead(unreached: Sequence[Entry], branch: Branch, *, needs_done: bool) -> bool:
-    """Guess from the journal alone. An unfinished entry may be this operation, renamed."""
-    return any(entry.seq > branch.last_seq and (entry.state == StepState.DONE or not needs_done) for entry in unreached)
 
 
 class Placeholder:

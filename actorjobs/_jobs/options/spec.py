@@ -382,7 +382,7 @@ class EnvelopeOptions(_SharedOptions, total=False):
 
     `"new"` creates a new run, and `"return"` returns the existing run. The default is
     `"return"` if that run has recorded durable steps, which a new run would repeat, and
-    `"new"` otherwise. After a compensation, `"new"` follows the rules of `Runs.replay`.
+    `"new"` otherwise. If that run may have compensated, `"new"` raises `RunStateConflict`.
     """
     tenant: Annotated[str | None, check_tenant]
     """The run's tenant, 1 to 128 characters. Defaults to `current_tenant()`."""

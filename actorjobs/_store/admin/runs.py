@@ -380,7 +380,14 @@ class RunStore(Repository):
 
     @writes
     def reopen(
-        self, connection: Connection, run_id: str, reason: str | None, by: str | None, from_step: str | None = None
+        self,
+        connection: Connection,
+        run_id: str,
+        reason: str | None,
+        by: str | None,
+        from_step: str | None = None,
+        *,
+        force: bool = False,
     ) -> Run:
         """Give a run another attempt, optionally restarting it from a step.
 
@@ -397,10 +404,10 @@ class RunStore(Repository):
         rejected = changes.reopen(self._context, connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
-        for refusal in check_retries(self._context, connection, [run_id], from_step).values():
-            raise refusal
+        if not force and (refused := check_retries(self._context, connection, [row["id"]], from_step)):
+            raise refused[row["id"]]
         keep_cancellations(connection, [row])
-        removed = rewind(connection, run_id, from_step)
+        removed = rewind(connection, run_id, from_step, force=force)
         if from_step is not None:
             rewind_stream(self._context, connection, row, removed)
         return self._get(connection, run_id)
@@ -515,8 +522,8 @@ class RunStore(Repository):
             raise RunStateConflict(
                 f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
                 "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
-                "that run first. To stop a waiting run, cancel it. A run that has compensated keeps its idempotency "
-                "key until its retention ends."
+                "that run first. To stop a waiting run, cancel it. A run that may have compensated keeps its "
+                "idempotency key until its retention ends. To dismiss such a dead letter, force-cancel it."
             )
 
     @writes

@@ -97,7 +97,7 @@ def _find_resumable(connection: Connection, run_ids: Sequence[str]) -> set[str]:
     query = select(steps.c.run_id, steps.c.role).where(steps.c.run_id.in_(run_ids)).distinct()
     for run_id, role in connection.execute(query):
         journals.setdefault(run_id, []).append(Entry("", "", role=role))
-    return {run_id for run_id, entries in journals.items() if not decide_recovery(entries, None, None).starts_over}
+    return {run_id for run_id, entries in journals.items() if not decide_recovery(entries).starts_over}
 
 
 def _min_id_at(at: datetime) -> str:

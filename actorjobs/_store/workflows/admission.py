@@ -123,10 +123,10 @@ class _Result:
     renewed_keys: dict[str, str] = field(default_factory=dict[str, str])
     """The `deduplication_key` of each run that starts over after a compensation, by run ID."""
 
-    def plan_successor(self, old_id: str, envelope: Envelope) -> ReplayRefused | None:
+    def plan_successor(self, old_id: str, envelope: Envelope, *, is_key_expired: bool = False) -> ReplayRefused | None:
         """Choose the keys of a run that repeats another, or return the error that forbids it."""
         try:
-            key = plan_replay(self.context, self.connection, old_id, envelope)
+            key = plan_replay(self.context, self.connection, old_id, envelope, is_key_expired=is_key_expired)
         except ReplayRefused as refusal:
             return refusal
         if key is not None:
@@ -334,7 +334,7 @@ class Admission:
             if replay is not None:
                 current = {"id": replay, "state": RunState.QUEUED}
         if is_expired or _frees_key(connection, envelope, current):
-            refusal = result.plan_successor(holder["id"], envelope)
+            refusal = result.plan_successor(holder["id"], envelope, is_key_expired=is_expired)
             if refusal is not None and not is_expired:
                 return refusal
             is_unchanged = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]

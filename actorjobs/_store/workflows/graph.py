@@ -7,11 +7,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, text
 
+from actorjobs._model.journal import (
+    COMPENSATION_ROLES,
+    GENERATED_KEY,
+    RESPONSE_ROLES,
+    Entry,
+    Role,
+    StepKind,
+    follows,
+    step_digest,
+)
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
+from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -24,6 +36,7 @@ from actorjobs._store.schema.tables import (
     steps,
     waits,
 )
+from actorjobs._store.sql.rows import Row, sanitize_row
 
 BATCH_SIZE = 500
 """The maximum number of IDs per query."""
@@ -218,3 +231,108 @@ def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:
     ordered = sorted(ids)
     for start in range(0, len(ordered), BATCH_SIZE):
         yield ordered[start : start + BATCH_SIZE]
+
+
+# Compensations in a run's ancestors and descendants
+
+_RUNS = select(*runs.c["id", "parent", "replay_of", "replayed_as", "idempotency_key", "deduplication_key"])
+
+
+def has_role(roles: Collection[Role]) -> ColumnElement[bool]:
+    """Build the SQL condition that an entry in a run's journal has one of these roles."""
+    matches = steps.c.run_id == runs.c.id, steps.c.role.in_(sorted(role.value for role in roles))
+    return select(steps.c.name).where(*matches).limit(1).scalar_subquery().is_not(None)
+
+
+def find_compensated_descendants(
+    connection: Connection, run_id: str, roles: Collection[Role] = RESPONSE_ROLES
+) -> dict[str, str]:
+    """Map each child whose keys derive from the run's to a run in its subtree with these roles."""
+    found: dict[str, str] = {}
+    level = {run_id: ""}
+    while level:
+        is_child = among(runs.c.parent, level), runs.c.parent.is_not(None)
+        query = select(runs.c.id, runs.c.parent, has_role(roles).label("has_role")).where(*is_child)
+        rows = connection.execute(query.where(runs.c.idempotency_key.startswith(GENERATED_KEY))).all()
+        level = {row.id: level[row.parent] or row.id for row in rows if row.id != run_id}
+        found |= {level[row.id]: row.id for row in rows if row.has_role and row.id in level}
+    return found
+
+
+class Lineage:
+    """The ancestors and children of runs, cached because siblings are retried in bulk."""
+
+    def __init__(self, context: StoreContext, connection: Connection) -> None:
+        self._connection = connection
+        self._run = cache(partial(_fetch_run, connection))
+        self._journal = cache(partial(_fetch_journal, context, connection))
+
+    def find_compensated_ancestors(self, run_ids: Sequence[str]) -> dict[str, str]:
+        """Return, by run ID, an ancestor that may have undone what the run relies on."""
+        query = _RUNS.where(among(runs.c.id, run_ids), runs.c.parent.is_not(None))
+        children = self._connection.execute(query).mappings().all()
+        return {child["id"]: ancestor for child in children if (ancestor := self._find_ancestor(child))}
+
+    def find_compensating_children(self, run_id: str) -> list[str]:
+        """Return the unsuccessful runs that a run's compensation has dispatched."""
+        query = _RUNS.where(runs.c.parent == run_id, runs.c.state != RunState.SUCCEEDED.value).order_by(runs.c.id)
+        return [
+            child["id"]
+            for child in self._connection.execute(query).mappings().all()
+            if (origin := self._find_origin(run_id, child)) and origin.role in COMPENSATION_ROLES
+        ]
+
+    def _find_ancestor(self, child: Row) -> str | None:
+        visited: set[str] = set()
+        while child["parent"] and child["id"] not in visited and (parent := self._run(child["parent"])):
+            visited.add(child["id"])
+            for run in self._follow(parent, "replayed_as").values():
+                origin = self._find_origin(run["id"], child)
+                if origin is not None and origin.role in RESPONSE_ROLES:
+                    return None
+                if _may_have_undone(self._journal(run["id"]).values(), origin, self._follow(child, "replay_of")):
+                    return str(run["id"])
+            child = parent
+        return None
+
+    def _follow(self, run: Row | None, link: str) -> dict[str, Row]:
+        """Return a run and the runs that its `link` column leads to, by ID."""
+        found: dict[str, Row] = {}
+        while run is not None and run["id"] not in found:
+            found[run["id"]] = run
+            run = run[link] and self._run(run[link])
+        return found
+
+    def _find_origin(self, parent_id: str, child: Row) -> Entry | None:
+        """Return the entry that dispatched a child, if it is known."""
+        journal = self._journal(parent_id)
+        for run in self._follow(child, "replay_of").values():
+            digest = (run["idempotency_key"] or "").partition(":")[2].partition(":")[0]
+            dispatches = (entry for entry in journal.values() if entry.kind == StepKind.DISPATCH)
+            naming = (entry for entry in dispatches if run["id"] in (entry.result or ""))
+            if origin := journal.get(digest) or next(naming, None):
+                return origin
+        return None
+
+
+def _may_have_undone(journal: Collection[Entry], origin: Entry | None, child_ids: Collection[str]) -> bool:
+    if any(entry.role in COMPENSATION_ROLES for entry in journal):
+        return True
+    if any(entry.role == Role.RAISED and entry.other_run in child_ids for entry in journal):
+        return False  # The parent still needs the child.
+    return any(entry.role == Role.HANDLED and (origin is None or follows(entry, origin)) for entry in journal)
+
+
+def _fetch_run(connection: Connection, run_id: str) -> Row | None:
+    return connection.execute(_RUNS.where(runs.c.id == run_id)).mappings().first()
+
+
+def _fetch_journal(context: StoreContext, connection: Connection, run_id: str) -> dict[str, Entry]:
+    """Return a run's entries by `step_digest`, or none if no step has responded to an error."""
+    run = connection.execute(_RUNS.where(runs.c.id == run_id, has_role(RESPONSE_ROLES))).first()
+    if run is None:
+        return {}
+    query = select(steps).where(steps.c.run_id == run_id)
+    rows = (sanitize_row(steps, row)[0] for row in context.fetch_all(connection, query))
+    key = run.deduplication_key or run_id
+    return {step_digest(key, row["name"]): Entry(*(row[name] for name in Entry._fields)) for row in rows}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -11,7 +11,9 @@ from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, inser
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import (
     COMPENSATION_ROLES,
+    FORCE_ADVICE,
     GENERATED_KEY,
+    RESPONSE_ROLES,
     STEP_KINDS,
     Entry,
     Recovery,
@@ -31,7 +33,7 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.workflows.batches import detach_batches
-from actorjobs._store.workflows.graph import find_journaled
+from actorjobs._store.workflows.graph import Lineage, find_compensated_descendants, find_journaled, has_role
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
 from actorjobs._store.workflows.streams import copy_stream
 from actorjobs._store.workflows.successors import find_current_holder
@@ -67,51 +69,68 @@ class _Plan(NamedTuple):
     reopened: Collection[str]
 
 
-def load_recovery(
-    context: StoreContext, connection: Connection, run_id: str, *, retried: Collection[str] = ()
+def load_recovery(context: StoreContext, connection: Connection, run_id: str) -> Recovery:
+    """Return the ways in which a run may be recovered."""
+    ancestor = Lineage(context, connection).find_compensated_ancestors([run_id]).get(run_id)
+    return _load_recovery(context, connection, run_id, ancestor)
+
+
+def _load_recovery(
+    context: StoreContext, connection: Connection, run_id: str, ancestor: str | None, retried: Collection[str] = ()
 ) -> Recovery:
-    """Return the ways in which a run may be recovered, if the `retried` runs are retried too."""
+    """Decide a run's recovery, given its compensated ancestor and the runs that are retried with it."""
+    if not find_journaled(connection, [run_id]):
+        return decide_recovery([], ancestor=ancestor)
     columns = steps.c["name", "kind", "state", "role", "other_run"]
     query = select(*columns).where(steps.c.run_id == run_id, steps.c.role.is_not(None)).order_by(steps.c.seq)
     entries = [Entry(**sanitize_row(steps, row)[0]) for row in connection.execute(query).mappings()]
-    awaited = (entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run)
-    holders = (  # A run that was deleted cannot succeed either.
-        find_current_holder(context, connection, other_id) or {"id": other_id, "state": RunState.CANCELED}
-        for other_id in awaited
-    )
-    failed = (run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried)
+
+    def find_failed(run_ids: Iterable[str]) -> str | None:
+        holders = (  # A run that was deleted cannot succeed either.
+            find_current_holder(context, connection, other_id) or {"id": other_id, "state": RunState.CANCELED}
+            for other_id in run_ids
+        )
+        return next((run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried), None)
+
+    has_compensation = any(entry.role in COMPENSATION_ROLES for entry in entries)
+    compensating = Lineage(context, connection).find_compensating_children(run_id) if has_compensation else []
     return decide_recovery(
-        entries, next(failed, None), min(_find_compensated_children(connection, run_id), default=None)
+        entries,
+        failed_run=find_failed(entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run),
+        failed_compensation=find_failed(compensating),
+        descendant=min(find_compensated_descendants(connection, run_id).values(), default=None),
+        ancestor=ancestor,
     )
-
-
-def _find_compensated_children(connection: Connection, run_id: str) -> set[str]:
-    is_child = runs.c.parent == run_id, runs.c.idempotency_key.startswith(GENERATED_KEY)
-    query = select(runs.c.id).join(steps, steps.c.run_id == runs.c.id).where(*is_child, _IS_COMPENSATION)
-    return set(connection.execute(query).scalars())
 
 
 def guards_undone_keys() -> ColumnElement[bool]:
-    """Build the SQL condition that a run has compensated, and has an application's key.
+    """Build the SQL condition that a run may have compensated, and has an application's key.
 
     Without the run, another dispatch with that key would reuse the keys of undone steps.
     """
-    compensation = select(steps.c.name).where(steps.c.run_id == runs.c.id, _IS_COMPENSATION).limit(1)
-    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & compensation.scalar_subquery().is_not(None)
+    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & has_role(RESPONSE_ROLES)
 
 
 def check_retries(
     context: StoreContext, connection: Connection, run_ids: Sequence[str], from_step: str | None = None
 ) -> dict[str, RunStateConflict]:
-    """Return an error by run ID for each locked run whose journal forbids a retry."""
+    """Return an error by run ID for each locked run whose journal or ancestor forbids a retry."""
     errors: dict[str, RunStateConflict] = {}
     retried = set(run_ids)
-    for run_id in sorted(find_journaled(connection, run_ids), reverse=True):  # Children come before their parents.
-        recovery = load_recovery(context, connection, run_id, retried=retried)
+    ancestors = Lineage(context, connection).find_compensated_ancestors(run_ids)
+    # Children come before their parents.
+    for run_id in sorted({*find_journaled(connection, run_ids), *ancestors}, reverse=True):
+        recovery = _load_recovery(context, connection, run_id, ancestors.get(run_id), retried)
+        removed = () if from_step is None else _plan(connection, run_id, from_step).removed
         if not recovery.allows_retry(from_step):
-            retried.discard(run_id)
-            start = "" if from_step is None else f" from step {from_step!r}"
-            errors[run_id] = RunStateConflict(f"Run {run_id} cannot be retried{start}. {recovery.advice}")
+            advice = recovery.advice
+        elif handled := [entry.name for entry in removed if entry.role == Role.HANDLED and entry.name != from_step]:
+            advice = f"Step {handled[0]!r} responded to an error, and may have undone earlier steps. {FORCE_ADVICE}"
+        else:
+            continue
+        retried.discard(run_id)
+        start = "" if from_step is None else f" from step {from_step!r}"
+        errors[run_id] = RunStateConflict(f"Run {run_id} cannot be retried{start}. {advice}")
     return errors
 
 
@@ -119,7 +138,9 @@ class ReplayRefused(RunStateConflict):
     """The journal of a run forbids a replay. Unlike a lost race, a bulk replay reports it."""
 
 
-def plan_replay(context: StoreContext, connection: Connection, run_id: str, successor: Envelope) -> str | None:
+def plan_replay(
+    context: StoreContext, connection: Connection, run_id: str, successor: Envelope, *, is_key_expired: bool
+) -> str | None:
     """Return the `deduplication_key` for a run's successor, or `None` to keep the usual key.
 
     The latest of the run's earlier successors decides, because it has used the same keys.
@@ -131,11 +152,15 @@ def plan_replay(context: StoreContext, connection: Connection, run_id: str, succ
     if holder is None:
         return None
     last_id = holder["id"]
-    recovery = load_recovery(context, connection, last_id) if find_journaled(connection, [last_id]) else Recovery()
+    is_replay = successor.replay_of is not None
+    # A dispatch is a new request, which may come from an ancestor that is starting over.
+    has_ancestors = is_replay and successor.parent is not None
+    ancestors = Lineage(context, connection).find_compensated_ancestors([run_id]) if has_ancestors else {}
+    recovery = _load_recovery(context, connection, last_id, ancestors.get(run_id))
     if not recovery.can_replay:
         raise ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
     # The "compensation" may have been only an alert, so repeating every effect takes a deliberate decision.
-    if recovery.starts_over and successor.replay_if is not None:
+    if recovery.starts_over and not (is_key_expired or (is_replay and successor.replay_if is None)):
         raise ReplayRefused(f"Run {last_id} must be replayed individually. {recovery.advice}")
     from_step = successor.replay_from
     query = select(runs.c.id, runs.c.deduplication_key).where(among(runs.c.id, [run_id, last_id]))
@@ -163,7 +188,7 @@ def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
         connection.execute(update(runs).where(runs.c.id == run_id).values(cancel_requested_at=requested_at))
 
 
-def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
+def _plan(connection: Connection, run_id: str, from_step: str | None, *, force: bool = False) -> _Plan:
     """Decide which entries a retry or a replay repeats.
 
     A failure that the handler has reacted to must stay, because later entries depend on
@@ -191,7 +216,7 @@ def _plan(connection: Connection, run_id: str, from_step: str | None) -> _Plan:
 
     # Once a branch has compensated for a cancellation, its siblings must stay canceled too.
     compensated = {entry.branch for entry in kept if entry.state == StepState.CANCELED and is_handled(entry)}
-    is_compensating = any(entry.role in COMPENSATION_ROLES for entry in journal)
+    is_compensating = any(entry.role in COMPENSATION_ROLES for entry in (kept if force else journal))
 
     def is_repeated(entry: _Position) -> bool:
         if entry.role in (Role.RAISED, Role.STALLED) and entry.state != StepState.PENDING:
@@ -219,8 +244,10 @@ def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
         rewind(connection, run_id, None)
 
 
-def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[str]:
+def rewind(connection: Connection, run_id: str, from_step: str | None, *, force: bool = False) -> set[str]:
     """Prepare a run's journal for a retry, optionally from an earlier step.
+
+    `force` asserts that nothing before that step was undone.
 
     Returns:
         The names of the deleted entries.
@@ -228,11 +255,12 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[st
     Raises:
         InvalidOption: The run has no entry named `from_step`.
     """
-    plan = _plan(connection, run_id, from_step)
+    plan = _plan(connection, run_id, from_step, force=force)
     repeated = [entry.name for entry in plan.removed if entry.state == StepState.DONE]
-    if start := next(
-        (entry for entry in plan.removed if entry.name == from_step and entry.role in COMPENSATION_ROLES), None
-    ):
+    start = next((entry for entry in plan.removed if entry.name == from_step), None)
+    if start is not None and force:
+        _clear_responses(connection, run_id, start)
+    elif start is not None and start.role in RESPONSE_ROLES:
         # Deleting the entry would also delete the record that the run is compensating.
         plan = _Plan([entry for entry in plan.removed if entry is not start], {*plan.reopened, start.name})
     is_entry = steps.c.run_id == run_id, steps.c.name == bindparam("of_entry")
@@ -241,7 +269,7 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[st
         reopen = update(steps).where(*is_entry).values({**_REOPENED, "due_at": due_at})
         connection.execute(reopen, _parameters(plan.reopened))
     if repeated:
-        _release_keys(connection, run_id, repeated)
+        _release_keys(connection, run_id, repeated, force=force)
     if not plan.removed:
         return set()
     connection.execute(delete(steps).where(*is_entry), _parameters([entry.name for entry in plan.removed]))
@@ -255,11 +283,19 @@ def rewind(connection: Connection, run_id: str, from_step: str | None) -> set[st
     return {entry.name for entry in plan.removed}
 
 
+def _clear_responses(connection: Connection, run_id: str, start: _Position) -> None:
+    """Let the handler bypass the steps before `start` that responded to an error."""
+    rows = connection.execute(select(*steps.c["name", "seq", "branch", "role"]).where(steps.c.run_id == run_id))
+    if names := [row.name for row in rows if row.role in RESPONSE_ROLES and follows(start, row)]:
+        statement = update(steps).where(steps.c.run_id == run_id, steps.c.name == bindparam("of_entry"))
+        connection.execute(statement.values(role=None), _parameters(names))
+
+
 def _parameters(names: Collection[str]) -> list[dict[str, str]]:
     return [{"of_entry": name} for name in names]
 
 
-def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> None:
+def _release_keys(connection: Connection, run_id: str, names: Sequence[str], *, force: bool = False) -> None:
     """Free the keys of the runs and batches that these steps created, so they get new ones."""
     run = connection.execute(select(runs.c.namespace, runs.c.deduplication_key).where(runs.c.id == run_id)).one()
     digests = {step_digest(run.deduplication_key or run_id, name) for name in names}
@@ -270,10 +306,11 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> 
 
     children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
     released = [{"of_run": child_id} for child_id, key in children if is_released(key)]
-    if compensated := _find_compensated_children(connection, run_id) & {child["of_run"] for child in released}:
+    descendants = find_compensated_descendants(connection, run_id, COMPENSATION_ROLES if force else RESPONSE_ROLES)
+    if compensated := [descendants[child["of_run"]] for child in released if child["of_run"] in descendants]:
         raise RunStateConflict(
-            f"Run {run_id} cannot dispatch run {min(compensated)} again with the same keys, because that run has "
-            "compensated. Replay that run, and then retry this one."
+            f"Run {run_id} cannot repeat run {min(compensated)} with the same keys, because that run may have "
+            "compensated. Recover that run, and then retry this one."
         )
     if released:
         connection.execute(update(runs).where(runs.c.id == bindparam("of_run")).values(idempotency_key=None), released)

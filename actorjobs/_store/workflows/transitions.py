@@ -10,15 +10,17 @@ from sqlalchemy import Connection, bindparam, select, update
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.journal import RESPONSE_ROLES
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
 from actorjobs._store.context import StoreContext, finished_digest, record_event, sanitize_text
 from actorjobs._store.limits.positions import is_holder, pin
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches
-from actorjobs._store.workflows.graph import find_journaled
+from actorjobs._store.workflows.graph import find_journaled, has_role
 from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
 from actorjobs._store.workflows.uniqueness import (
     acquire_unique_key,
@@ -44,7 +46,8 @@ def cancel(
     """Cancel waiting runs, and request cancellation of the runs that have started.
 
     A run with a journal is woken so that it can compensate, unless `force` is set. A
-    dead letter that holds its `Ordered` key is canceled too, which frees the key.
+    dead letter that holds its `Ordered` key is canceled too, which frees the key. With
+    `force`, so is a dead letter that may have compensated, which cannot always be deleted.
     `single` means that the caller named one run, so the run that it superseded is reopened.
 
     Returns:
@@ -53,6 +56,10 @@ def cancel(
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     suspended = set[str]() if force else find_journaled(connection, [row["id"] for row in waiting])
     finished = [row for row in waiting if row["id"] not in suspended] + list(filter(is_holder, rows))
+    dead = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and not is_holder(row)}
+    if force and dead:
+        query = select(runs.c.id).where(among(runs.c.id, dead), has_role(RESPONSE_ROLES))
+        finished += [dead[run_id] for run_id in connection.scalars(query)]
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
     if finished:

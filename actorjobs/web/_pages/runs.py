@@ -230,7 +230,7 @@ async def show_run(ctx: RequestContext) -> Response:
     )
     # The secrets of earlier generations are gone, so their values cannot be redacted.
     stream = await get_store(ctx.runtime).streams.entries(run.id, current=True) if can_read else []
-    recovery = await get_store(ctx.runtime).journal.recovery(run.id) if steps else Recovery()
+    recovery = await get_store(ctx.runtime).journal.recovery(run.id) if steps or run.parent else Recovery()
     is_possible = {"retry": recovery.can_retry, "replay": recovery.can_replay}
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
