@@ -1,4 +1,4 @@
-"""Traverse the dependency graph of runs and batches.
+"""Traverse the dependency graph of runs and batches, and the lineage of runs.
 
 A run can depend on runs and batches. A batch depends on its runs and its child batches.
 """

@@ -108,7 +108,9 @@ def guards_undone_keys() -> ColumnElement[bool]:
 
     Without the run, another dispatch with that key would reuse the keys of undone steps.
     """
-    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & has_role(RESPONSE_ROLES)
+    has_failed = runs.c.state.in_(sorted(state.value for state in REOPENABLE))
+    may_have_compensated = has_role(COMPENSATION_ROLES) | (has_failed & has_role([Role.HANDLED]))
+    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & may_have_compensated
 
 
 def check_retries(
