@@ -136,7 +136,7 @@ class Position:
         if self._dry_run is None:
             if not unreached:
                 return Course.RUN
-            # An unfinished entry is no evidence, because a release may have renamed or removed it.
+            # An unfinished entry is not evidence, because a release may have renamed or removed it.
             is_likely_ahead = any(entry.seq > branch.last_seq and entry.state == StepState.DONE for entry in unreached)
             self._dry_run = _DryRun(name, is_likely_ahead)
             self._on_dry_run()
