@@ -43,7 +43,7 @@ class Chain(Generic[R_co]):
                 raise InvalidOption("A chain link starts when the previous link succeeds. Remove delay= and run_at=.")
             after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=link._input_fields))
             key = self._envelopes[0].idempotency_key
-            if key is not None and envelope.idempotency_key is None and envelope.unique is None:
+            if key is not None and envelope.idempotency_key is None:
                 # Derive a key from the first link's key, so that the whole chain is idempotent.
                 envelope = envelope.model_copy(update={"idempotency_key": f"{key}/{len(self._envelopes) + 1}"[-255:]})
             run_id = new_id() if envelope.id in ids else envelope.id  # A repeated link becomes a separate run.

@@ -272,13 +272,11 @@ def unique_digest(envelope: Envelope) -> str | None:
     if envelope.unique is None:
         return None
     rule = Unique.from_json(envelope.unique)
+    if envelope.after:  # It gets its own row, which keeps the idempotency key even if a duplicate does the work.
+        return None
     if rule.on_conflict == "replace" and envelope.idempotency_key is not None:
         raise InvalidOption(
             "idempotency_key= cannot be combined with on_conflict='replace', "
             "because repeating an old dispatch would overwrite a newer one."
         )
-    return (
-        None
-        if envelope.after
-        else payload_digest(envelope.unique, envelope.version, envelope.payload, envelope.constructor_args)
-    )
+    return payload_digest(envelope.unique, envelope.version, envelope.payload, envelope.constructor_args)
