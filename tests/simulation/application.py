@@ -145,7 +145,7 @@ class Release:
             "breaker": {"limits": aj.Breaker(after=2, of=3, pause=RATE_PERIOD)},
             "ordered": {"limits": aj.Ordered(by=account)},
             "held": {"limits": aj.Ordered(by=account, on_dead_letter="hold")},
-            "chunked": {"chunk": aj.Chunk(3, wait=2)},
+            "chunked": {"chunk": aj.Chunk(3, wait=2, by=account)},
             "streamed": {"timeout": LATENCY - 1, "on_lease_loss": "continue"},
             "deadline": {"deadline": DEADLINE},
             "order": {"messages": {"approved": None}},

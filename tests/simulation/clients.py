@@ -48,10 +48,11 @@ class Clients:
             return
         is_waiting = request.kind == "distinct" and not (request.calls or request.asked)
         if is_waiting or (self._is_keyed(request) and self._cluster.clock.monotonic() - request.at < RETENTION):
-            request.asked.add("resend")
-            refusals = (aj.RunStateConflict, aj.IdempotencyConflict) if self._may_meet_newer_runs(request) else ()
+            has_compensated = any(call.effect == "refund" for call in request.calls)
+            may_refuse = has_compensated or self._may_meet_newer_runs(request)
+            refusals = (aj.RunStateConflict, aj.IdempotencyConflict) if may_refuse else ()
             with suppress(*refusals):
-                await self._submit(request, 0)
+                await self._submit(request, max(request.at + request.delay - self._cluster.clock.monotonic(), 0))
 
     def _is_keyed(self, request: Request) -> bool:
         is_optional = request.kind in (*ORDERED, "limited", "rated", "chunked", "recorded", "resubmitted", "streamed")
@@ -71,7 +72,7 @@ class Clients:
                 job = self._cluster.releases[0].job(request.kind)
                 await self._cluster.client.runs.send(job.key(request.key), "approved")
 
-    async def _submit(self, request: Request, delay: int) -> None:
+    async def _submit(self, request: Request, delay: float) -> None:
         cluster, kind = self._cluster, request.kind
         job, item = cluster.releases[0].job, cluster.releases[0].item(request)
         options: dict[str, Any] = {
@@ -80,9 +81,10 @@ class Clients:
         }
         if kind == "plain":
             options |= {"priority": request.number % 10, "key_expires_in": RETENTION, "tenant": request.tenant}
-            options |= {"on_failed_key": ("new", "return")[request.number % 2]}
         elif kind == "sync":
             options = {"run_at": cluster.clock.now() + timedelta(seconds=delay)}
+        if kind in ("plain", *ORDERS):
+            options["on_failed_key"] = (None, "new", "return")[request.number % 3]
         with cluster.client.override(), aj.tenant(request.tenant):
             if kind == "chain":
                 links = [job(name).step(number=request.number) for name in ("link2", "link3")]

@@ -49,7 +49,7 @@ def expect(ledger: Ledger, holds: object, invariant: str, request: Request, deta
 
 def check_call(ledger: Ledger, call: Call) -> None:
     """Check a call before it is added to the ledger."""
-    for invariant, holds in (*_check_effect(ledger, call), *_check_time(call), *_check_limits(ledger, call)):
+    for invariant, holds in (*_check_effect(ledger, call), *_check_time(ledger, call), *_check_limits(ledger, call)):
         expect(ledger, holds, invariant, call.request, f"{call.effect} at {call.at:.0f} s")
 
 
@@ -57,7 +57,9 @@ def _check_effect(ledger: Ledger, call: Call) -> Checks:
     request, effect, done = call.request, call.effect, call.request.effects
     yield "payload", call.cents == CENTS
     yield "tenant", call.tenant == request.tenant
-    yield "cancellation", call.run_id not in ledger.stopped or effect in ("refund", "audit") or _was_cut_off(call)
+    if call.run_id in ledger.stopped:
+        shares_call = effect == "chunked" and call.start is not call
+        yield "cancellation", effect in ("refund", "audit") or shares_call or _was_cut_off(call)
     if call.outcome == "applied" and effect == "refund":
         yield "idempotency", done["refund"] < done["charge"]
     elif call.outcome == "applied" and effect not in ("finally", "manual"):
@@ -69,7 +71,7 @@ def _check_effect(ledger: Ledger, call: Call) -> Checks:
         earlier = [old for old in request.calls if (old.run_id, old.effect) == (call.run_id, effect)]
         yield "durability", not any(old.is_confirmed and (old.is_step or effect != "reserve") for old in earlier)
     for needed in PREREQUISITES.get(effect, ()):
-        waivers = {"delete", "erase"} if effect == "then" else {"wake"}
+        waivers = {"delete", "erase"} if effect == "then" else {"unblock"}
         yield "dependencies", done[needed] or request.asked & waivers
 
 
@@ -78,17 +80,19 @@ def _was_cut_off(call: Call) -> bool:
     return call.is_step and bool(earlier) and (earlier[-1].is_in_doubt or not earlier[-1].is_answered)
 
 
-def _check_time(call: Call) -> Checks:
+def _check_time(ledger: Ledger, call: Call) -> Checks:
     request, asked = call.request, call.request.asked
     age = call.at - request.at
-    if call.effect not in ("then", "catch", "finally") and not asked & {"wake", "replay", "resend"}:
+    if call.effect not in ("then", "catch", "finally") and not asked & {"wake", "unblock", "replay"}:
         yield "delay", age >= request.delay - TOLERANCE
+    if not call.is_step and request.kind != "latest":  # A message wakes a durable run, and a duplicate replaces one.
+        yield "delay", call.at >= ledger.rescheduled.get(call.run_id, 0) - TOLERANCE
     if call.effect in SLEEPS and "wake" not in asked:
         start = min(old.at for old in request.calls if old.effect == SLEEPS[call.effect])
         yield "sleep", call.at - start >= SLEEP - TOLERANCE
     if request.kind == "expiring" and not (request.calls or request.restored_in):
         yield "expiry", age <= EXPIRY + TOLERANCE
-    if request.kind == "deadline" and call.effect == "ship" and not (request.restored_in or "resend" in asked):
+    if request.kind == "deadline" and call.effect == "ship" and not request.restored_in:
         yield "deadline", age <= DEADLINE + TOLERANCE or _was_cut_off(call)
 
 
@@ -111,7 +115,7 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
     """Check that a dispatch has returned the run of any duplicate that is still waiting."""
     duplicates = {"unique": ledger.peers(request), "latest": ledger.peers(request), "distinct": [request]}
     for other in duplicates.get(request.kind, ()):
-        is_waiting = other.asked <= {"resend"} and all(call.run_id != other.run_id for call in ledger.calls)
+        is_waiting = not other.asked and all(call.run_id != other.run_id for call in ledger.calls)
         holds = other.run_id in (None, run_id) or not is_waiting
         expect(ledger, holds, "uniqueness", request, f"duplicates request {other.number}")
 
@@ -121,7 +125,9 @@ def check_dead_letter(ledger: Ledger, request: Request, run: aj.Run) -> None:
     calls = [call for call in ledger.calls if call.run_id == run.id]
     if request.kind == "resubmitted":
         expect(ledger, len(calls) >= run.failures, "retries", request, "a retry called nothing")
-    elif request.kind not in DURABLE and "wake" not in request.asked and run.reason != "poison":
+    elif run.errors and run.errors[-1].name == "StepFailed" and "ConnectionError" in run.errors[-1].message:
+        expect(ledger, len(calls) >= ATTEMPTS or run.replay_of, "retries", request, f"its steps had {len(calls)} tries")
+    elif request.kind not in DURABLE and not lacks_input(request) and run.reason != "poison":
         own = [call for call in calls if call.outcome == "failed" or request.kind != "chunked"]
         expect(ledger, len(own) >= ATTEMPTS, "retries", request, f"{run.job} had {len(own)} tries ({run.reason})")
 
@@ -135,7 +141,7 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
         substitutes = peers if request.kind == "throttled" else later
         missing = [] if any(peer.effects for peer in substitutes) else missing
     expect(ledger, not missing or not is_wanted(request), "delivery", request, f"missing {missing}")
-    if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", "delete", "erase"}:
+    if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", f"delete {request.kind}", "erase"}:
         expect(ledger, done["charge"] == done["refund"], "compensation", request, dict(done))
     for first, second in combinations([call for call in ledger.calls if call.request in peers], 2):
         if second.request is not request or first.request.number <= request.number:
@@ -146,10 +152,13 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
             expect(ledger, _may_overtake(first, second), "order", request, f"overtaken by {first.request.number}")
 
 
+def lacks_input(request: Request) -> bool:
+    """Return whether an operator has started a chain link before its input existed."""
+    return request.kind == "chain" and "unblock" in request.asked
+
+
 def is_wanted(request: Request) -> bool:
-    # A chain link that an operator starts early has no input.
-    lacks_input = request.kind == "chain" and "wake" in request.asked
-    return not (request.withdrawn or lacks_input or request.kind == "deadline")
+    return not (request.withdrawn or lacks_input(request) or request.kind == "deadline")
 
 
 def _may_overtake(later: Call, earlier: Call) -> bool:

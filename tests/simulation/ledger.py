@@ -109,7 +109,9 @@ class Ledger:
     limited: dict[Scope, int] = field(default_factory=dict)
     """The turn in which an operator limited each scope to one run at a time."""
     stopped: set[str] = field(default_factory=set)
-    """The runs that were canceled while they waited."""
+    """The runs that were canceled or deleted."""
+    rescheduled: dict[str, float] = field(default_factory=dict)
+    """The time to which an operator has moved each run."""
     violations: list[Violation] = field(default_factory=list)
     trace: list[object] = field(default_factory=list)
     """The events, commands, and calls, for a person to read."""

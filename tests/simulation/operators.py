@@ -74,27 +74,41 @@ class Operator:
             return None
         ledger.trace.append(f"{verb}: " + ", ".join(f"{run.id[-4:]} ({run.job}, {run.state.value})" for run in runs))
         try:
-            await command()
+            result = await command()
         except REFUSALS as error:
             ledger.trace.append(f"refused: {error}")
             return error
-        after = {run.id: run for run in await self._api.runs.list(limit=1000, search_seconds=60)}
+        refused: set[str] = set()
+        if isinstance(result, aj.BulkResult):
+            ledger.trace += [f"refused: {message}" for _, message in result.failed]
+            refused = {run_id for run_id, _ in result.failed}
+            if verb == "delete":  # The result only counts the runs that were spared.
+                refused = {run.id for run in await self.list_runs()} & {run.id for run in runs}
+                expect(ledger, len(refused) == result.skipped, "errors", self.request_of(runs[0]), result)
         for run in runs:
-            if after.get(run.id) != run:  # A bulk action may skip a run.
+            if run.id not in refused:
                 self._record(verb, run)
         return None
 
     def _record(self, verb: str, run: aj.Run) -> None:
-        ledger, job, owner = self._ledger, original_name(run.job), self.request_of(run)
+        ledger, owner = self._ledger, self.request_of(run)
+        job = original_name(run.job) + run.meta.get("tick", "")
         is_owed = run.state != "succeeded" and not run.replayed_as
-        if verb == "cancel" and run.state in WAITING:
+        is_reachable = run.state != "running" or all(host.is_healthy for host in self._cluster.hosts)
+        if verb in ("cancel", "delete", "erase") and is_reachable:
             ledger.stopped.add(run.id)
         elif verb == "retry":
             ledger.stopped.discard(run.id)
+        elif verb in ("reschedule", "postpone"):
+            ledger.rescheduled[run.id] = self._cluster.clock.monotonic() + SLEEP * (verb == "postpone")
         for request in ledger.served_with(owner):
             request.asked.add(verb)
-            if verb == "reschedule" and run.state != "retrying":
+            if verb in ("reschedule", "postpone") and run.is_blocked:
+                request.asked.add("unblock")
+            elif verb == "reschedule" and run.state == "scheduled":
                 request.asked.add("wake")
+            elif verb == "delete" and is_owed:
+                request.asked.add(f"delete {job}")
             if verb in ("cancel", "delete", "erase") and is_owed:
                 request.withdrawn.add(job)
             elif verb in ("retry", "replay"):
@@ -112,20 +126,22 @@ class Operator:
 
     async def _cancel(self, run: aj.Run, flag: str | None) -> Exception | None:
         request = self.request_of(run)
-        children = await self.list_runs(parent=run.id) if flag == "children" else []
+        children = await self.list_runs(parent=run.id, state=UNFINISHED) if flag == "children" else []
         runs = [run, *(child for child in children if self.request_of(child) is request)]
         options = {flag: True} if flag else {}
         request.asked.update(options)
         return await self._apply("cancel", runs, partial(self._api.runs.cancel, run.id, **options))
 
     async def dismiss(self, number: int, index: int = 0) -> None:
-        if run := await self._choose(["dead_lettered"], number, index):
+        run = await self._choose(["dead_lettered"], number, index)
+        if run and self.request_of(run).kind == "held":
             await self._cancel(run, None)
 
     async def retry(self, number: int, index: int = 0, flag: str | None = None, *, verb: str = "retry") -> None:
         if run := await self._choose(FAILED, number, index):
-            steps = await self._api.runs.steps(run.id) if flag == "from_step" else ()
-            await self._restore(verb, run, next((step.name for step in steps if step.state != "done"), None))
+            steps = await self._api.runs.steps(run.id) if flag else ()
+            names = (step.name for step in steps if flag == "from_start" or step.state != "done")
+            await self._restore(verb, run, next(names, None))
 
     async def replay(self, number: int, index: int = 0, flag: str | None = None) -> None:
         await self.retry(number, index, flag, verb="replay")
@@ -142,7 +158,9 @@ class Operator:
     async def _reschedule(self, run: aj.Run, seconds: float) -> Exception | None:
         run_at = self._cluster.clock.now() + timedelta(seconds=seconds)
         try:
-            return await self._apply("reschedule", [run], partial(self._api.runs.reschedule, run.id, run_at))
+            return await self._apply(
+                "postpone" if seconds else "reschedule", [run], partial(self._api.runs.reschedule, run.id, run_at)
+            )
         except aj.InvalidOption as error:
             if self.request_of(run).kind not in ("deadline", "expiring"):
                 raise
@@ -197,7 +215,7 @@ class Operator:
     async def replay_errors(self, index: int = 0) -> None:
         if groups := await self._api.errors.list():
             where: dict[str, Any] = {"error": groups[index % len(groups)].id}
-            runs = await self.list_runs(state="dead_lettered", **where)
+            runs = await self.list_runs(state="dead_lettered", replayed=False, **where)
             await self._apply("replay", runs, partial(self._api.runs.replay_many, **where))
 
     async def batch(self, number: int, verb: str) -> None:
@@ -210,6 +228,8 @@ class Operator:
                 await command()
             return
         runs = [run for run in await self.list_runs(state=STATES[verb]) if self.request_of(run) is request]
+        spared = ("catch", "finally") if verb == "cancel" else ()
+        runs = [run for run in runs if original_name(run.job) not in spared and not run.replayed_as]
         if runs and not await self._apply(verb, runs, command):
             (request.withdrawn.add if verb == "cancel" else request.withdrawn.discard)("batch")
 

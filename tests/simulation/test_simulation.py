@@ -6,9 +6,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from actorjobs.admin import BulkResult, Runs
 from tests.simulation.__main__ import minimize, open_database
 from tests.simulation.databases import Database, Sqlite
 from tests.simulation.scenarios import Scenario, generate, parse_scenario
@@ -33,6 +35,7 @@ REGRESSIONS = {
     "key of a later generation": "dispatch subscription 1; advance 120; release rename_field; rollout; resend 1",
     "alias of a schedule": "dispatch scheduled 1; release rename_jobs; rollout; release drop_aliases",
     "alias of a callback": "dispatch batch 3; release rename_jobs; rollout; release drop_aliases",
+    "unique link": "enable all_unique; dispatch chain 1; resend 1",
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""
@@ -75,6 +78,26 @@ def test_seed_replays_exactly_in_another_process(database: Sqlite) -> None:
     environment = os.environ | {"PYTHONHASHSEED": "1"}
     output = subprocess.check_output(command, cwd=Path(__file__).parents[2], env=environment, text=True)
     assert output == "".join(f"{line}\n" for line in simulate(database, generate(seed)).trace)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "events"),
+    [
+        ("cancel", "cancel 1"),
+        ("delete", "delete 1"),
+        ("reschedule", "reschedule 1 0 later"),
+        ("retry", "cancel 1; retry 1"),
+        ("cancel_many", "bulk cancel"),
+        ("retry_many", "cancel 1; bulk retry"),
+    ],
+)
+def test_ignored_action_is_a_violation(
+    database: Sqlite, monkeypatch: pytest.MonkeyPatch, method: str, events: str
+) -> None:
+    monkeypatch.setattr(Runs, method, AsyncMock(return_value=BulkResult(matched=1, done=1)))
+    violations = simulate(database, parse_scenario(f"dispatch plain 1 0 80; {events}")).violations
+    assert [violation.kind for violation in violations] == ["plain"]
 
 
 @pytest.mark.slow

@@ -10,8 +10,8 @@ import actorjobs as aj
 from tests.simulation.clients import Clients
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import Database, read_parts
-from tests.simulation.features import KINDS, TRANSACTIONAL
-from tests.simulation.invariants import check_outcome, check_rows, check_stream, expect
+from tests.simulation.features import KINDS, RETENTION, TRANSACTIONAL
+from tests.simulation.invariants import check_outcome, check_rows, check_stream, expect, lacks_input
 from tests.simulation.ledger import Ledger, Violation
 from tests.simulation.operators import Operator
 from tests.simulation.scenarios import Event, Scenario, format_scenario
@@ -75,6 +75,9 @@ class World:
                 service.recover()
             case "advance", seconds:
                 await cluster.clock.advance(seconds)
+                for request in self._ledger.requests.values() if seconds > RETENTION else ():
+                    if request.kind == "expiring" and not request.calls:  # It is too late to retry the expired run.
+                        request.withdrawn.add("request")
             case verb, *arguments:
                 [actor] = (actor for actor in (self._clients, self._operator, cluster) if hasattr(actor, verb))
                 await getattr(actor, verb)(*arguments)
@@ -96,6 +99,8 @@ class World:
             failed = [run for run in runs if run.state in ("dead_lettered", "expired") and not run.replayed_as]
             if not rounds_left or (not failed and all(run.finished_at for run in runs)):
                 break
+            if any(run.state == "running" for run in runs):  # A new leader has yet to observe a dead worker.
+                self._cluster.watch(self._cluster.workers[1])
             for run in failed:
                 self._ledger.turn += 1
                 await self._operator.follow_advice(run, 0, ("retry", "replay"))
@@ -111,8 +116,13 @@ class World:
                 f"= request {request.number}, run {run.id[-4:]}: {run.job} {run.state.value} {run.reason or ''} {error}"
             )
             if run.finished_at is None:
-                lacks_input = request.kind == "chain" and "wake" in request.asked
-                expect(ledger, lacks_input, "progress", request, " ".join((await api.runs.explain(run.id)).reasons))
+                expect(
+                    ledger,
+                    lacks_input(request),
+                    "progress",
+                    request,
+                    " ".join((await api.runs.explain(run.id)).reasons),
+                )
             if request.kind == "streamed" and run.state == "succeeded":
                 check_stream(ledger, request, run, [entry async for entry in api.runs.read_stream(run.id, after=0)])
         for request in ledger.requests.values():
