@@ -74,6 +74,7 @@ class Cluster(Fleet):
         if {"remove_job", "drop_aliases"}.isdisjoint(changes) or await self._may_remove_names(release):
             self._history.append(release)
             self._target = release
+            self.service.ledger.version = release.version
 
     async def _may_remove_names(self, release: Release) -> bool:
         """Return whether nothing dispatches the names that a release removes, and its check passes."""

@@ -120,11 +120,18 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
         expect(ledger, holds, "uniqueness", request, f"duplicates request {other.number}")
 
 
+def needs_payload(run: aj.Run) -> bool:
+    """Return whether a chain link has refused an input from a distant version."""
+    return "Replay this run with a complete payload" in (run.reason or "")
+
+
 def check_dead_letter(ledger: Ledger, request: Request, run: aj.Run) -> None:
     """Check that a dead letter has had its tries."""
     calls = [call for call in ledger.calls if call.run_id == run.id]
     if request.kind == "resubmitted":
         expect(ledger, len(calls) >= run.failures, "retries", request, "a retry called nothing")
+    elif needs_payload(run):
+        expect(ledger, ledger.version > 2, "payload", request, "a chain was stopped by a single upcast")
     elif run.errors and run.errors[-1].name == "StepFailed" and "ConnectionError" in run.errors[-1].message:
         expect(ledger, len(calls) >= ATTEMPTS or run.replay_of, "retries", request, f"its steps had {len(calls)} tries")
     elif request.kind not in DURABLE and not lacks_input(request) and run.reason != "poison":

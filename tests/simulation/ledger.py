@@ -103,6 +103,8 @@ class Ledger:
 
     turn: int = 0
     """The number of the current event."""
+    version: int = 1
+    """The payload version of the latest release."""
     requests: dict[int, Request] = field(default_factory=dict)
     calls: list[Call] = field(default_factory=list)
     paused: set[Scope] = field(default_factory=set)

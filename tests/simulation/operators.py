@@ -17,7 +17,7 @@ from typing import Any
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
 from tests.simulation.features import FAILED, LATENCY, RETENTION, SLEEP
-from tests.simulation.invariants import check_dead_letter, expect
+from tests.simulation.invariants import check_dead_letter, expect, needs_payload
 from tests.simulation.ledger import Request, Scope
 from tests.simulation.service import original_name
 
@@ -176,6 +176,11 @@ class Operator:
             await self.follow_advice(run, index)
 
     async def follow_advice(self, run: aj.Run, index: int, verbs: Sequence[str] = tuple(STATES)) -> None:
+        if needs_payload(run):
+            if self._cluster.releases[0] is self._cluster.latest:
+                payload = self._cluster.latest.item(self.request_of(run))
+                await self._apply("replay", [run], partial(self._api.runs.replay, run.id, payload=payload))
+            return
         explanation = await self._api.runs.explain(run.id)
         commands = [shlex.split(text) for text in COMMAND.findall(" ".join(explanation.reasons))]
         commands = [command for command in commands if command[1] in verbs]
