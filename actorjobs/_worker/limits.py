@@ -44,5 +44,6 @@ class LimitAwareStrategy:
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
         if claim.partition_key:
+            self._next_check = 0.0  # A job that has moved to another queue may have left a backlog here.
             for queue in self._related_queues:
                 self._notifier.wake(queue)

@@ -365,3 +365,35 @@ async def test_step_in_a_task_that_is_never_awaited_is_refused(sqlite_url: str) 
         asyncio.ensure_future(ctx.step("mail", do, "mail"))  # noqa: RUF006
 
     assert ((await run_to_completion(sqlite_url, handler)).error.name, done) == ("NotDurable", [])
+
+
+@pytest.mark.slow
+async def test_compensated_replay_is_not_deleted(harness: JobHarness) -> None:
+    run = await perform(harness, saga.dispatch(), "ship")
+    replay = await perform(harness, run.replay(), "ship")
+    with pytest.raises(aj.RunStateConflict, match="compensated"):
+        await harness.runtime.runs.delete(replay.id)
+
+
+async def test_sleep_after_a_failure_does_not_cause_empty_retries(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        with suppress(aj.StepFailed):
+            await ctx.options(retry=ONCE).step("parse", int, "no number")
+        await ctx.sleep("cool down", 1)
+        raise aj.RetryLater(1)
+
+    run = (await run_to_completion(sqlite_url, handler, retry=aj.Retry(4))).run
+    assert (run.state, run.failures) == ("dead_lettered", 1)
+
+
+async def test_refund_after_the_except_block_forbids_a_replay(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        with suppress(aj.StepFailed):
+            await ctx.step("parse", int, "no number")
+        await ctx.step("refund", do, "refund")
+        raise aj.Fail("Refunded.")
+
+    run = (await run_to_completion(sqlite_url, handler, retry=ONCE)).run
+    async with aj.Runtime(store=sqlite_url).client() as client:
+        with pytest.raises(aj.RunStateConflict, match="may have undone"):
+            await client.runs.replay(run.id)

@@ -234,13 +234,14 @@ class Release:
             if "add_step" in self.changes:
                 await ctx.step("audit", call, "audit", item)
             await ctx.step("charge", call, "charge", item)
+            pause = "grace period" if "rename_sleep" in self.changes and name in SAGAS else "cooling-off"
             try:
-                await ctx.gather(ctx.step("receipt", call, "receipt", item), ctx.sleep("cooling-off", SLEEP))
+                await ctx.gather(ctx.step("receipt", call, "receipt", item), ctx.sleep(pause, SLEEP))
                 await ctx.wait_for(await ctx.dispatch("pack", self.job("pack"), item))
                 await ctx.wait_for("approved")
                 if "bug" in get_service().outages:
                     raise KeyError("bug")
-                await ctx.step("ship", call, "ship", item)
+                str(await ctx.step("ship", call, "ship", item))  # Using a result ends a dry run.
             except (Exception, aj.RunCanceled):
                 if name in SAGAS:
                     await ctx.step("refund", call, "refund", item)

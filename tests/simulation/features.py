@@ -72,6 +72,7 @@ UPCASTS = ("rename_field", "use_cents")
 CHANGES = {
     **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "drop_aliases", "move_queue"), tuple(KINDS)),
     "add_step": ORDERS,
+    "rename_sleep": SAGAS,
     "make_durable": ("promoted",),
     "upgrade_model": ("agent",),
     "remove_job": ("retired",),

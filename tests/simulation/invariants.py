@@ -83,7 +83,7 @@ def _was_cut_off(call: Call) -> bool:
 def _check_time(ledger: Ledger, call: Call) -> Checks:
     request, asked = call.request, call.request.asked
     age = call.at - request.at
-    if call.effect not in ("then", "catch", "finally") and not asked & {"wake", "unblock", "replay"}:
+    if call.effect not in ("then", "catch", "finally") and not asked & {"wake", "unblock"}:
         yield "delay", age >= request.delay - TOLERANCE
     if not call.is_step and request.kind != "latest":  # A message wakes a durable run, and a duplicate replaces one.
         yield "delay", call.at >= ledger.rescheduled.get(call.run_id, 0) - TOLERANCE

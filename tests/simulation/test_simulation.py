@@ -36,6 +36,9 @@ REGRESSIONS = {
     "alias of a schedule": "dispatch scheduled 1; release rename_jobs; rollout; release drop_aliases",
     "alias of a callback": "dispatch batch 3; release rename_jobs; rollout; release drop_aliases",
     "unique link": "enable all_unique; dispatch chain 1; resend 1",
+    "backlog in a former queue": "; ".join(
+        ["stop", *(f"dispatch limited {number}" for number in range(40)), "release move_queue"]
+    ),
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""

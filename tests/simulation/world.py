@@ -18,7 +18,7 @@ from tests.simulation.scenarios import Event, Scenario, format_scenario
 from tests.simulation.service import Service
 
 TIMEOUT_SECONDS = 120
-HEALING_ROUNDS = 6
+HEALING_ROUNDS = 12
 HEALING_SECONDS = 4000
 """The length of a round, which covers the longest delay of a suspected poison run."""
 
@@ -90,6 +90,7 @@ class World:
             await self._perform((verb,))
         for number in self._ledger.requests:
             await self._operator.batch(number, "seal")
+        previous: list[aj.Run] = []
         for rounds_left in reversed(range(HEALING_ROUNDS)):
             for number, request in self._ledger.requests.items():
                 if request.effects["ship"] <= request.effects["refund"] or request.restored_in:
@@ -97,8 +98,9 @@ class World:
             await self._perform(("advance", HEALING_SECONDS))
             runs = await self._operator.list_runs()
             failed = [run for run in runs if run.state in ("dead_lettered", "expired") and not run.replayed_as]
-            if not rounds_left or (not failed and all(run.finished_at for run in runs)):
+            if not rounds_left or (all(run.finished_at for run in runs) and failed in ([], previous)):
                 break
+            previous = failed
             if any(run.state == "running" for run in runs):  # A new leader has yet to observe a dead worker.
                 self._cluster.watch(self._cluster.workers[1])
             for run in failed:

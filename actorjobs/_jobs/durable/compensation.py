@@ -59,7 +59,6 @@ class Compensation:
         """Handle an operation outside any `except` block."""
         self.fallbacks += branch.responses
         branch.responses.clear()
-        branch.setbacks.clear()
 
     def reach(self, name: str, kind: str, branch: Branch) -> None:
         """Handle the handler's arrival at an operation, whether or not it is recorded."""
@@ -71,7 +70,10 @@ class Compensation:
                 self._causes[name] = branch.handled_error
                 branch.responses.add(name)
                 branch.setbacks.clear()
-        elif was_compensating:  # It is in a `finally` block, and the error is gone.
+            return
+        if kind != StepKind.SLEEP:  # A pause before raising an error does not resolve the setback.
+            branch.setbacks.clear()
+        if was_compensating:  # It is in a `finally` block, and the error is gone.
             self.fallbacks.append(name)
 
     def record_failure(self, name: str, error: BaseException, branch: Branch) -> BaseException:
@@ -110,6 +112,11 @@ class Compensation:
         roles = dict.fromkeys([*self._causes, *self.handled.entries], Role.HANDLED)
         if error is None or type(error) in _BUGS or self._find_raised(error):
             return roles
+        # If the handler gives up after a failure that it caught, its last step may have compensated.
+        steps = (entry for entry in entries.values() if entry.kind in STEP_KINDS)
+        step = max(steps, key=lambda entry: entry.seq, default=None)
+        if self._failures and step is not None and step.state == StepState.DONE:
+            roles[step.name] = Role.HANDLED
         waits = (entry for entry in entries.values() if entry.kind == StepKind.WAIT)
         last = max(waits, key=lambda entry: entry.seq, default=None)
         if last is not None and last.state == StepState.DONE and last.source is None:

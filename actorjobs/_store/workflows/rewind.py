@@ -104,13 +104,14 @@ def _load_recovery(
 
 
 def guards_undone_keys() -> ColumnElement[bool]:
-    """Build the SQL condition that a run may have compensated, and has an application's key.
+    """Build the SQL condition that a run may have compensated, and is a replay or has a key.
 
-    Without the run, another dispatch with that key would reuse the keys of undone steps.
+    Without the run, another replay or dispatch would reuse the keys of undone steps.
     """
     has_failed = runs.c.state.in_(sorted(state.value for state in REOPENABLE))
     may_have_compensated = has_role(COMPENSATION_ROLES) | (has_failed & has_role([Role.HANDLED]))
-    return ~runs.c.idempotency_key.startswith(GENERATED_KEY) & may_have_compensated
+    shares_keys = runs.c.replay_of.is_not(None) | ~runs.c.idempotency_key.startswith(GENERATED_KEY)
+    return shares_keys & may_have_compensated
 
 
 def check_retries(
