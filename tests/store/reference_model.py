@@ -35,6 +35,8 @@ class Entry:
     """The key that the run holds. A "queued" key becomes a "started" key when the run starts."""
     is_superseded: bool = False
     """A newer run was dispatched after this one had started."""
+    interrupted: list[Entry] = field(default_factory=list)
+    """The duplicates that were running when this run superseded them."""
     has_lost_key: bool = False
     """The run failed, and a newer run took its idempotency key."""
     successes: int = 0
@@ -128,6 +130,8 @@ class Ledger:
                 if older.unique_key == ("started", entry.unique_key[1]):
                     older.unique_key = None
                     older.is_superseded = True
+                    if older.state is RunState.RUNNING:
+                        entry.interrupted.append(older)
         self.runs[entry.id] = entry
         return entry
 
@@ -195,10 +199,24 @@ class Ledger:
 
     # Operator actions and expiry
 
-    def cancel(self, entry: Entry) -> None:
+    def _withdraw(self, entry: Entry, transition: Transition, now: datetime) -> None:
+        """Finish a waiting run, and give the duplicates that it superseded their retries back."""
+        entry.state = advance(entry.state, transition)
+        entry.unique_key = _key_after_finish(entry.unique_key)
+        for older in list(entry.interrupted):
+            if older.state is RunState.RUNNING:
+                older.unique_key = entry.unique_key
+            elif older.state is RunState.CANCELED and not (entry.attempt or older.is_cancel_requested):
+                older.available_at = now
+                self.reopen(older, now)
+            else:
+                continue
+            older.is_superseded = False
+            entry.interrupted.remove(older)
+
+    def cancel(self, entry: Entry, now: datetime) -> None:
         if entry.is_waiting:
-            entry.state = advance(entry.state, Transition.CANCEL)
-            entry.unique_key = _key_after_finish(entry.unique_key)
+            self._withdraw(entry, Transition.CANCEL, now)
         elif entry.state is RunState.RUNNING:
             entry.is_cancel_requested = True
 
@@ -222,8 +240,7 @@ class Ledger:
     def expire(self, now: datetime) -> set[str]:
         expired = [e for e in self.runs.values() if e.is_waiting and e.expires_at is not None and e.expires_at <= now]
         for entry in expired:
-            entry.state = advance(entry.state, Transition.EXPIRE)
-            entry.unique_key = _key_after_finish(entry.unique_key)
+            self._withdraw(entry, Transition.EXPIRE, now)
         return {entry.id for entry in expired}
 
     def unfinished(self) -> Iterable[Entry]:

@@ -45,6 +45,7 @@ JUST_AFTER_SECONDS = 0.002
 
 OUTCOMES = [outcome for outcome in Outcome if outcome not in (Outcome.RUNNING, Outcome.LOST)]
 TRANSITIONS = {(before, after) for (before, _), after in TABLE.items()}
+TRANSITIONS |= {(state, RunState.SCHEDULED) for state in REOPENABLE}  # A retry keeps a future due time.
 
 _numbers = itertools.count(1)
 
@@ -407,7 +408,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         for claim in list(process.claims):
             if is_canceled:
                 await self._store.runs.cancel(claim.run_id, "stop", None)
-                self._ledger.cancel(self._ledger.runs[claim.run_id])
+                self._ledger.cancel(self._ledger.runs[claim.run_id], self._clock.now())
             await self._settle(process, claim, outcome, delay)
 
     @precondition(lambda self: bool(self._settled))
@@ -508,7 +509,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(which=indexes)
     def cancel(self, which: int) -> None:
         entry = self._entry(which)
-        self._ledger.cancel(entry)
+        self._ledger.cancel(entry, self._clock.now())
         run = self._do(self._store.runs.cancel(entry.id, "not needed", "ann"))
         assert run.state is entry.state
 

@@ -288,7 +288,7 @@ def rewind(connection: Connection, run_id: str, from_step: str | None, *, force:
 
 def _clear_responses(connection: Connection, run_id: str, start: _Position) -> None:
     """Let the handler bypass the steps before `start` that responded to an error."""
-    rows = connection.execute(select(*steps.c["name", "seq", "branch", "role"]).where(steps.c.run_id == run_id))
+    rows: Any = connection.execute(select(*steps.c["name", "seq", "branch", "role"]).where(steps.c.run_id == run_id))
     if names := [row.name for row in rows if row.role in RESPONSE_ROLES and follows(start, row)]:
         statement = update(steps).where(steps.c.run_id == run_id, steps.c.name == bindparam("of_entry"))
         connection.execute(statement.values(role=None), _parameters(names))
