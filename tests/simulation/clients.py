@@ -24,7 +24,7 @@ class Clients:
     async def dispatch(self, kind: str, number: int, account: int = 0, delay: int = 0) -> None:
         if not self._cluster.latest.has_job(kind):
             return
-        request = Request(number, kind, account, self._cluster.clock.monotonic(), delay)
+        request = Request(number, kind, account, self._cluster.clock.monotonic(), self._ledger.turn, delay)
         self._ledger.requests[number] = request
         is_too_late = kind == "deadline" and delay > DEADLINE
         try:
@@ -107,7 +107,8 @@ class Clients:
             else:
                 handle = await job(kind).options(**options).dispatch(item)
                 check_dispatch(self._ledger, request, handle.id)
-                if request.run_id not in (None, handle.id) and not handle.existing:  # The key's run had failed.
+                if request.run_id not in (None, handle.id) and not handle.existing:
+                    request.resent_in.append(self._ledger.turn)
                     request.restored_in.append(self._ledger.turn)
                 request.run_id = handle.id
 

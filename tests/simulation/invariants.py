@@ -174,8 +174,10 @@ def _may_overtake(later: Call, earlier: Call) -> bool:
     def restored_in(call: Call) -> int:
         return max((turn for turn in call.request.restored_in if turn <= call.turn), default=0)
 
-    started_in = min(call.turn for call in later.request.calls if call.turn >= restored_in(later))
     has_left = earlier.request.kind == "ordered" or "cancel" in earlier.request.asked
+    if has_left and any(later.request.turn < turn <= earlier.turn for turn in earlier.request.resent_in):
+        return True
+    started_in = min(call.turn for call in later.request.calls if call.turn >= restored_in(later))
     return has_left and restored_in(earlier) > started_in
 
 

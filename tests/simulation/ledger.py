@@ -30,6 +30,7 @@ class Request:
     kind: str
     account: int
     at: float
+    turn: int
     delay: float
     calls: list[Call] = field(default_factory=list)
     run_id: str | None = None
@@ -39,6 +40,8 @@ class Request:
     """The verbs that were applied to any of its runs."""
     withdrawn: set[str] = field(default_factory=set)
     """The jobs that an operator no longer wants to be performed."""
+    resent_in: list[int] = field(default_factory=list)
+    """The turns in which a repeated dispatch created a new run, because the key's run had failed."""
     restored_in: list[int] = field(default_factory=list)
     """The turns in which one of its runs was retried or replayed."""
 
