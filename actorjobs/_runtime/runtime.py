@@ -1030,3 +1030,15 @@ def get_store(runtime: Runtime) -> Store:
 def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
     """Return the definitions by job name and alias. A missing key raises `UnknownJob`."""
     return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]
+
+
+@asynccontextmanager
+async def open_undeployed(runtime: Runtime) -> AsyncGenerator[Runtime]:
+    """Open a client for a release that may never be deployed, so the store must not record it."""
+    options = runtime._options  # pyright: ignore[reportPrivateUsage]
+    runtime._options = replace(options, is_deployed=False)  # pyright: ignore[reportPrivateUsage]
+    try:
+        async with runtime.client():
+            yield runtime
+    finally:
+        runtime._options = options  # pyright: ignore[reportPrivateUsage]

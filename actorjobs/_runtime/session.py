@@ -130,6 +130,8 @@ class SessionOptions:
     """The modules that set up a framework's application, for child processes to import."""
     has_harness: bool = False
     """Whether a `JobHarness` controls the runtime."""
+    is_deployed: bool = True
+    """Whether the store should record the names and versions of the jobs."""
 
 
 def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
@@ -331,7 +333,8 @@ class RuntimeSession(Client):
         )
 
     async def _register_jobs(self, *, worker: bool) -> None:
-        self._registry.use_original_keys(await self.store.jobs.register(self._registry.queues, worker=worker))
+        originals = await self.store.jobs.register(self._registry.queues, worker=worker, save=self._options.is_deployed)
+        self._registry.use_original_keys(originals)
         self.store.limits.partitions = self._registry.partitions
 
     def _new_metrics(self) -> RuntimeMetrics | None:

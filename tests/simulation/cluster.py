@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import actorjobs as aj
 from actorjobs._model.lease import MIN_LEASE
+from actorjobs._runtime.runtime import open_undeployed
 from tests.simulation.application import PREFIXES, Release, get_release
 from tests.simulation.databases import Database
 from tests.simulation.features import FAILED, MIXINS
@@ -81,7 +82,7 @@ class Cluster(Fleet):
         has_rename = any(change in PREFIXES for change in release.changes[len(self.latest.changes) :])
         if has_rename or any(running is not self.latest for running in self.releases.values()):
             return False
-        async with self._new_client(release).client() as client:
+        async with open_undeployed(self._new_client(release)) as client:
             failed = await client.runs.list(state=FAILED, search_seconds=60)
             return (
                 all(run.job in client.job_names for run in failed) and not (await client.check_pending()).incompatible

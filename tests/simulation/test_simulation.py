@@ -39,6 +39,9 @@ REGRESSIONS = {
     "backlog in a former queue": "; ".join(
         ["stop", *(f"dispatch limited {number}" for number in range(40)), "release move_queue"]
     ),
+    "release that was only checked": (
+        "outage link2; dispatch chain 1; release rename_field rename_jobs; rollout; release drop_aliases use_cents"
+    ),
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""

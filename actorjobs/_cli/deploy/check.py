@@ -13,7 +13,7 @@ from actorjobs._cli.output import print_error, print_json, print_line, print_tab
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
 from actorjobs._jobs.durable.analysis.lint import IGNORE_COMMENT, lint
 from actorjobs._runtime import PendingReport, Runtime
-from actorjobs._runtime.runtime import get_definitions
+from actorjobs._runtime.runtime import get_definitions, open_undeployed
 from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
 
@@ -73,7 +73,7 @@ async def _check(runtime: Runtime, *, against_pending: bool) -> tuple[PendingRep
         if outdated.version is not None and against_pending:
             raise SchemaOutdated(f"Cannot check pending runs: {outdated}. {ADVICE}")
         return empty_report, outdated
-    async with runtime.client():
+    async with open_undeployed(runtime):
         return (await runtime.check_pending() if against_pending else empty_report), None
 
 

@@ -70,8 +70,8 @@ class JobStore(Repository):
                 envelopes += [(source, parse_envelope(envelope)) for envelope in decode(text)]
         return envelopes
 
-    async def register(self, queues: Mapping[str, Queue], *, worker: bool) -> Mapping[str, str] | None:
-        """Save what has changed about this process's jobs.
+    async def register(self, queues: Mapping[str, Queue], *, worker: bool, save: bool) -> Mapping[str, str] | None:
+        """Save what has changed about this process's jobs. Without `save`, only assume the changes.
 
         Returns:
             The result of `map_original_keys`, or `None` if a client could not save the
@@ -82,7 +82,10 @@ class JobStore(Repository):
         """
         jobs = self._context.jobs
         histories = await self.transactions.read(jobs.load)
-        if find_changes(histories, jobs.definitions, queues, worker=worker):
+        changes = find_changes(histories, jobs.definitions, queues, worker=worker)
+        if not save:
+            histories |= changes
+        elif changes:
             try:
                 histories = await self._save(queues, worker=worker)
             except StoreUnavailable:
