@@ -327,7 +327,7 @@ async def test_retry_needs_from_step_if_other_steps_have_followed_the_failure(ev
         handle = await job.dispatch()
         await harness.advance(60)
         assert (await report(handle.id)).outcomes == ["failed"] * 3
-        with pytest.raises(aj.RunStateConflict, match="retry the run from that step"):
+        with pytest.raises(aj.RunStateConflict, match="--from-step"):
             await harness.runtime.runs.retry(handle.id)
         await harness.runtime.runs.retry(handle.id, from_step="ship")
         await harness.advance(60)

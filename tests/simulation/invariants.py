@@ -104,7 +104,9 @@ def _check_limits(ledger: Ledger, call: Call) -> Checks:
     if call.effect in ("limited", "latest", *ORDERED):
         yield "concurrency", not any(old.request in ledger.peers(call.request) for old in active)
     if call.effect in ("rated", "paced"):
-        yield "rate", all(call.at - old.at >= RATE_PERIOD - TOLERANCE for old in ledger.calls if old.job == call.job)
+        # A sleep of up to a second is part of its attempt, so the call can trail the attempt's start.
+        gap = RATE_PERIOD - TOLERANCE - (1 if call.effect == "paced" else 0)
+        yield "rate", all(call.at - old.at >= gap for old in ledger.calls if old.job == call.job)
     for scope in call.scopes if call.start is call else ():
         yield "pause", scope not in ledger.paused
         if since := ledger.limited.get(scope):

@@ -216,7 +216,7 @@ class Managing(TestCase):
             partial(runs.cancel, run.id),
             partial(runs.replay_many, job=approve.name, state="canceled"),
             partial(runs.delete, run.id),
-            partial(runs.delete_many, state=["queued", "canceled"]),
+            partial(runs.delete_many, state=["scheduled", "queued", "canceled"]),
         ):
             await change()
             assert not _deferred.get(), change
