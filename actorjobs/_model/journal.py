@@ -444,7 +444,7 @@ def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
             f"Its handler responded to the outcome of {entry.name!r} with steps that may have undone earlier ones. "
             f"{_NEW_KEY_ADVICE} If nothing was undone, force a retry from that step (--from-step with --force)."
         )
-        return Recovery(advice, can_retry=entry.state == StepState.DONE, can_replay=False)
+        return Recovery(advice, can_retry=entry.state == StepState.DONE, can_replay=False, from_steps=frozenset())
     if entry := last.get(Role.REJECTED):
         advice = (
             f"A retry would only replay the rejected result of step {entry.name!r}. "
