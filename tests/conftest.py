@@ -32,7 +32,7 @@ from tests.support.waiting import TIMEOUT_SECONDS
 if TYPE_CHECKING:
     from playwright.async_api import Browser
 
-pytest.register_assert_rewrite("tests.store.conformance")
+pytest.register_assert_rewrite("tests.store.conformance", "tests.store.round_trips")
 
 from tests.store.databases import (  # noqa: E402
     Stores,
