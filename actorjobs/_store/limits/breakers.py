@@ -49,9 +49,8 @@ class BreakerHook:
             settlement for settlement in settled if settlement.outcome in _FAILURES or _has_succeeded(settlement)
         ]
         keys = {key for settlement in counted for key in self._breaker_keys(settlement.claim.partition_key)}
-        locked = self._locks.lock(connection, keys)
-        if isinstance(locked, MissingKeys):
-            return ()  # The key was purged after a month without a claim.
+        while isinstance(locked := self._locks.lock(connection, keys), MissingKeys):
+            self._locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
             for key in keys.intersection(parse_limit_keys(settlement.claim.partition_key)):

@@ -3,6 +3,7 @@
 Each key has a row. Every claim of a run with that key locks the row, which serializes
 the claims for the key. Concurrency is counted from the running runs, so nothing has to
 be released when an attempt finishes or its worker dies, and no slot can leak.
+Retention may delete an unlocked row at any time, even while runs with its key are running.
 
 A frozen process may keep keys locked. Every other process waits once, for one second,
 and from then on skips those keys while they are locked. Skipping immediately would
@@ -92,10 +93,18 @@ class KeyLocks:
         return LockedKeys(limiters, now)
 
     def save(self, connection: Connection, locked: LockedKeys) -> None:
-        """Write the states that have changed."""
-        for key, limiter in sorted(locked.limiters.items()):
-            if limiter.is_changed:
-                self._sql.save(connection, self._context.namespace, key, limiter.dump(), locked.now)
+        """Write the states that have changed.
+
+        If locks may be local to a node, every key that started a run is written, so that
+        the cluster aborts one of two concurrent claims.
+        """
+        saves_used = self._context.dialect.may_have_local_locks
+        states = {
+            key: limiter.dump()
+            for key, limiter in locked.limiters.items()
+            if limiter.is_changed or (saves_used and limiter.is_used)
+        }
+        self._sql.save_keys(connection, self._context.namespace, states, locked.now)
 
     def add(self, connection: Connection, keys: Collection[str]) -> None:
         """Create the rows of missing keys."""

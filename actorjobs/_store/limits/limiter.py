@@ -72,6 +72,8 @@ class Limiter:
     Attempts that started earlier are ignored, because their outcomes are outdated.
     """
     is_changed: bool = False
+    is_used: bool = False
+    """Whether a run has started since the state was loaded."""
 
     @classmethod
     def load(cls, rule: Rule, text: str | None) -> Limiter:
@@ -82,8 +84,10 @@ class Limiter:
             state = _State()
         return cls(rule=rule, **cast("dict[str, Any]", state))
 
-    def dump(self) -> str:
-        return orjson.dumps({name: getattr(self, name) for name in _State.__annotations__}).decode()
+    def dump(self) -> str | None:
+        """Return the state to store, or `None` if it equals the state of a new key."""
+        state = {name: getattr(self, name) for name in _State.__annotations__}
+        return orjson.dumps(state).decode() if any(state.values()) else None
 
     @property
     def available(self) -> int:
@@ -147,6 +151,7 @@ class Limiter:
     def take(self, count: int = 1, delay: int = 0) -> None:
         """Record that `count` runs start `delay` microseconds from now."""
         self.running += count
+        self.is_used = True
         if self.until is not None:
             self.probe_started_at = self.now
             self.is_changed = True

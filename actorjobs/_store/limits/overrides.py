@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, update
+from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select
 
 from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
@@ -20,6 +20,7 @@ from actorjobs._store.context import Repository, StoreContext, delete_named, rea
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
+from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.records import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros, to_micros
@@ -69,7 +70,7 @@ class LimitStore(Repository):
         before = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
         rule = change(before.get(key, Rule()))
         if resume:
-            _close_breakers(connection, self._context.namespace, key)
+            _close_breakers(connection, self._context, key)
         _save_setting(connection, self._context.namespace, key, rule, reason)
 
     @reads
@@ -159,18 +160,20 @@ def move_settings(connection: Connection, namespace: str, originals: Mapping[str
             _save_setting(connection, namespace, key, rules[key], setting.reason)
 
 
-def _close_breakers(connection: Connection, namespace: str, key: str) -> None:
+def _close_breakers(connection: Connection, context: StoreContext, key: str) -> None:
     """Reset the circuit breaker of one key, or of all keys with that name."""
     matches_key = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
-    conditions = limit_keys.c.namespace == namespace, limit_keys.c.state.is_not(None), matches_key
+    conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key
     query = select(limit_keys.c.name, limit_keys.c.state).where(*conditions).order_by(limit_keys.c.name)
+    states: dict[str, str | None] = {}
     for name, state in connection.execute(query.with_for_update()).all():
         limiter = Limiter.load(Rule(), state)
         limiter.attempts = ""
         limiter.until = None
         limiter.probe_started_at = None
-        is_key = limit_keys.c.namespace == namespace, limit_keys.c.name == name
-        connection.execute(update(limit_keys).where(*is_key).values(state=limiter.dump()))
+        states[name] = limiter.dump()
+    sql = PartitionSql(context.dialect, context.clock)
+    sql.save_keys(connection, context.namespace, states, context.now(connection))
 
 
 def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:

@@ -180,9 +180,7 @@ LIMIT :most {skipping}""")
             None: self._text(f"SELECT {keys}"),
         }
         self._add_keys = self._text(syntax.add_keys)
-        self._save = self._text(
-            "UPDATE actorjobs_limit_keys SET state = :state, used_at = :at WHERE namespace = :ns AND name = :key"
-        )
+        self._save_keys = self._text(syntax.save_keys)
         self._count_running = self._text(f"""
 SELECT '' AS partition_key, 0 AS runs, {now} AS now
 UNION ALL SELECT partition_key, count(*), NULL {RUNNING_LIMITED_SQL}""")
@@ -324,8 +322,13 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
     def add_keys(self, connection: Connection, namespace: str, keys: Sequence[str], now: datetime) -> None:
         connection.execute(self._add_keys, {"ns": namespace, "new": orjson.dumps(list(keys)).decode(), "at": now})
 
-    def save(self, connection: Connection, namespace: str, key: str, state: str, now: datetime) -> None:
-        connection.execute(self._save, {"ns": namespace, "key": key, "state": state, "at": now})
+    def save_keys(
+        self, connection: Connection, namespace: str, states: Mapping[str, str | None], now: datetime
+    ) -> None:
+        """Write the states of locked limit keys."""
+        if states:
+            encoded = orjson.dumps(sorted(states.items())).decode()
+            connection.execute(self._save_keys, {"ns": namespace, "states": encoded, "at": now})
 
     def count_running(self, connection: Connection, namespace: str) -> tuple[Counter[str], datetime]:
         """Return the number of running runs per limit key, and the current time."""

@@ -42,6 +42,8 @@ class Dialect(ABC):
     """Whether opening a store brings its schema up to date."""
     has_notifications = False
     """Whether the database can notify other processes of commits. If not, they poll."""
+    may_have_local_locks = False
+    """Whether the server may be in a cluster that replicates writes but not locks, such as Galera."""
     syntax: SqlSyntax
     """The SQL fragments for statements that are shared between databases."""
     max_insert_size: int | None = None

@@ -29,6 +29,8 @@ class SqlSyntax:
     """An expression for the newest version of `job` in the JSON `:versions`."""
     add_keys: str
     """A statement that inserts any missing limit keys from the JSON array `:new`."""
+    save_keys: str
+    """A statement that writes locked limit keys from `:states`, a JSON array of name and state pairs."""
     pack: Callable[[Sequence[str]], Any]
     """A function that converts a list to a parameter for `in_list`."""
     pack_ids: Callable[[Sequence[str]], Any]

@@ -177,4 +177,4 @@ def test_the_state_of_a_rate_stays_small() -> None:
     for second in range(3600):
         limiter.now = second * SECOND
         limiter.take(200)
-    assert len(limiter.dump()) < 8000
+    assert 0 < len(limiter.dump() or "") < 8000

@@ -63,6 +63,12 @@ SYNTAX = SqlSyntax(
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) PATH '$')) new
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
+    # `used_at` always advances, because a cluster does not replicate an unchanged row.
+    save_keys="""
+INSERT INTO actorjobs_limit_keys (name, namespace, state, used_at)
+SELECT new.name, :ns, new.state, :at
+FROM JSON_TABLE(:states, '$[*]' COLUMNS (name varchar(128) PATH '$[0]', state longtext PATH '$[1]')) new
+ON DUPLICATE KEY UPDATE state = new.state, used_at = greatest(:at, used_at + INTERVAL 1 MICROSECOND)""",
     pack=list,
     pack_ids=lambda ids: list(map(to_bytes, ids)),
     # The first SQL comment applies to MySQL, and the second to MariaDB.
@@ -108,6 +114,7 @@ class MysqlDialect(Dialect):
     """
 
     syntax = SYNTAX
+    may_have_local_locks = True
 
     def add_runs(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False

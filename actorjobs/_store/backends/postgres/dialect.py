@@ -443,6 +443,10 @@ SYNTAX = SqlSyntax(
     add_keys="""
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (name) ON CONFLICT DO NOTHING""",
+    save_keys="""
+INSERT INTO actorjobs_limit_keys (name, namespace, state, used_at)
+SELECT value ->> 0, :ns, value ->> 1, :at FROM json_array_elements(CAST(CAST(:states AS text) AS json))
+ON CONFLICT (name, namespace) DO UPDATE SET state = excluded.state, used_at = excluded.used_at""",
     pack=list,
     pack_ids=list,
     lock_with_timeout=(

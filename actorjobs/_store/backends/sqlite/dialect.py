@@ -147,6 +147,9 @@ SYNTAX = SqlSyntax(
     version="(SELECT value FROM json_each(:versions) WHERE key = job)",
     add_keys="""
 INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT value, :ns, :at FROM json_each(:new)""",
+    save_keys="""
+INSERT OR REPLACE INTO actorjobs_limit_keys (name, namespace, state, used_at)
+SELECT json_extract(value, '$[0]'), :ns, json_extract(value, '$[1]'), :at FROM json_each(:states)""",
     pack=lambda values: orjson.dumps(list(values)).decode(),
     pack_ids=lambda ids: to_bytes("".join(ids)),
     to_datetime=from_micros,

@@ -1,0 +1,74 @@
+"""The rows of limit keys, which serialize claims and which retention may delete."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+from sqlalchemy import delete, select
+
+import actorjobs as aj
+from actorjobs._model.run import Outcome
+from actorjobs._store import Store
+from actorjobs._store.schema.tables import limit_keys
+from actorjobs._support.clock import VirtualClock
+from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
+from tests.store.conformance.support import end, envelope
+from tests.store.databases import opening
+
+
+@pytest.fixture
+async def store(any_url: str) -> AsyncGenerator[Store]:
+    async with opening(any_url) as open_store:
+        yield await open_store("default", VirtualClock())
+
+
+async def read_keys(store: Store) -> dict[str, Any]:
+    async with store.engine.connect() as connection:
+        return {row.name: row for row in await connection.execute(select(limit_keys))}
+
+
+async def delete_keys(store: Store) -> None:
+    async with store.engine.begin() as connection:
+        await connection.execute(delete(limit_keys))
+
+
+@pytest.mark.parametrize("limit", [aj.Concurrency(1, by="customer_id"), aj.Ordered(by="customer_id")], ids=type)
+async def test_claim_on_mysql_changes_the_keys_that_it_uses(mariadb_url: str, limit: Any) -> None:
+    async with opening(mariadb_url) as open_store:
+        store = await set_limits(await open_store("default", VirtualClock()), limit)
+        await accepted(store, *map(for_customer, (1, 2, 1, 2)))
+        first, _ = await claim_runs(store)
+        await end(store, first)
+        before = await read_keys(store)
+        assert len(await claim_runs(store)) == 1
+        after = await read_keys(store)
+        assert [name for name in after if after[name] != before[name]] == ["customer_id=1"]
+        assert [row.state for row in after.values()] == [None, None]
+
+
+async def test_rate_limit_keeps_similar_keys_apart(store: Store) -> None:
+    await set_limits(store, aj.Rate(1, per=60, by="customer_id"))
+    values = ["a", "A", "a ", "ä", "😀", "😁", 'quote"\\']
+    await accepted(store, *(envelope(payload={"customer_id": value}) for value in values * 2))
+    assert len(await claim_runs(store)) == len(values)
+    assert await claim_runs(store) == []
+
+
+async def test_concurrency_limit_holds_after_its_row_is_deleted(store: Store) -> None:
+    await set_limits(store, aj.Concurrency(3, key="api"))
+    await accepted(store, *(envelope() for _ in range(6)))
+    assert len(await claim_runs(store, 2)) == 2
+    await delete_keys(store)
+    assert len(await claim_runs(store)) == 1
+    assert list(await read_keys(store)) == ["api"]
+
+
+async def test_breaker_counts_failure_after_its_row_is_deleted(store: Store) -> None:
+    await set_limits(store, aj.Breaker(key="api", after=1, of=1, pause=60))
+    await accepted(store, envelope(), envelope())
+    [claim] = await claim_runs(store, 1)
+    await delete_keys(store)
+    await end(store, claim, Outcome.FAILED)
+    assert await claim_runs(store) == []
