@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -26,9 +26,9 @@ async def test_the_newer_limits_win_once(
     moves: list[tuple[str, str]] = []
     assign = PartitionSql.assign
 
-    def record(self: PartitionSql, connection: Any, run_ids: Sequence[str], partition_key: str) -> None:
-        moves.extend((run_id, partition_key) for run_id in run_ids)
-        assign(self, connection, run_ids, partition_key)
+    def record(self: PartitionSql, connection: Any, partition_keys: Mapping[str, str]) -> None:
+        moves.extend(partition_keys.items())
+        assign(self, connection, partition_keys)
 
     monkeypatch.setattr(PartitionSql, "assign", record)
     running: set[str] = set()

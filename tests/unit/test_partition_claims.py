@@ -74,8 +74,9 @@ def test_choose_does_not_mutate_its_arguments() -> None:
     assert arguments == before
 
 
-def read_partitions(partitions: Sequence[str], after: str, before: str, count: int) -> dict[str, str]:
-    return dict.fromkeys([name for name in sorted(partitions) if after < name < before][:count], "run")
+def read_partitions(partitions: list[str], ranges: Sequence[tuple[str, str]], limit: int) -> dict[str, str]:
+    found = [key for after, before in ranges for key in sorted(partitions) if after < key < before]
+    return dict.fromkeys(found[:limit], "id")
 
 
 def test_the_cursor_resumes_after_the_higher_priorities() -> None:

@@ -21,6 +21,8 @@ from actorjobs._store.limits.statements import ChunkRow, PartitionSql
 
 MAX_CHUNK_LENGTH: Final = 16 * 1024 * 1024
 """The maximum total length of a chunk's stored payloads."""
+MAX_CHUNKS: Final = 100
+"""The maximum number of chunks per claim, which bounds the size of its statements."""
 
 
 class ChunkClaimer:
@@ -35,26 +37,29 @@ class ChunkClaimer:
     def find_filling(self, chunks: Mapping[str, Chunk], candidates: Mapping[str, Sequence[str]]) -> dict[str, float]:
         """Return the seconds left to wait for each partition whose chunk is not ready."""
         oldest = {candidates[key][0]: key for key, chunk in chunks.items() if chunk.wait}
-        filling: dict[str, float] = {}
-        for run_id, available_at in self._sql.due_times(self._connection, list(oldest)).items():
-            key = oldest[run_id]
-            size = chunks[key].size
-            remaining = chunks[key].wait - (self._now - available_at).total_seconds()
-            if remaining > 0 and len(self._sql.first(self._connection, self._where, key, size)) < size:
-                filling[key] = remaining
-        return filling
+        waits = {
+            run_id: chunks[oldest[run_id]].wait - (self._now - available_at).total_seconds()
+            for run_id, available_at in self._sql.due_times(self._connection, list(oldest)).items()
+        }
+        sizes = {run_id: chunks[oldest[run_id]].size for run_id, seconds in waits.items() if seconds > 0}
+        full = self._sql.find_full(self._connection, self._where, sizes)
+        return {oldest[run_id]: waits[run_id] for run_id in sizes.keys() - full}
 
-    def claim(self, partition_key: str, chunk: Chunk, owner: str) -> Claim | None:
-        """Claim a partition's next chunk, or return `None` if other workers have it."""
-        run_ids = select_members(self._sql.lock_chunk(self._connection, self._where, partition_key, chunk.size))
+    def claim(self, chunks: Mapping[str, Chunk], owner: str) -> dict[str, Claim]:
+        """Claim the next chunk of each partition, unless other workers have it."""
+        locked = self._sql.lock_chunks(
+            self._connection, self._where, {key: chunk.size for key, chunk in chunks.items()}
+        )
+        members = {key: select_members(rows) for key, rows in locked.items() if rows}
+        run_ids = [run_id for ids in members.values() for run_id in ids]
         claims = {claim.run_id: claim for claim in self._sql.by_id.claim(self._connection, run_ids, owner, self._now)}
-        if not claims:
-            return None
-        first, *followers = (claims[run_id] for run_id in run_ids)
         # Limits count calls, so only the first run stays in the partition.
-        if followers and parse_limit_keys(partition_key):
-            self._sql.assign(self._connection, run_ids[1:], "")
-        return replace(first, followers=tuple(replace(claim, partition_key="") for claim in followers))
+        uncounted = [run_id for key, ids in members.items() if parse_limit_keys(key) for run_id in ids[1:]]
+        self._sql.assign(self._connection, dict.fromkeys(uncounted, ""))
+        return {
+            key: replace(claims[first], followers=tuple(replace(claims[run_id], partition_key="") for run_id in others))
+            for key, (first, *others) in members.items()
+        }
 
 
 def select_members(rows: Sequence[ChunkRow]) -> list[str]:

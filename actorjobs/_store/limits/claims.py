@@ -12,15 +12,15 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from heapq import nsmallest
-from itertools import groupby
 from typing import Any
 
 from sqlalchemy import Connection
 
+from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._store.context import StoreContext
-from actorjobs._store.limits.chunks import ChunkClaimer
+from actorjobs._store.limits.chunks import MAX_CHUNKS, ChunkClaimer
 from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
@@ -181,10 +181,13 @@ class PartitionClaimer:
             return self._sql.find_poison_candidates(scan.connection, scan.where, MAX_PARTITIONS)
         return scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
 
-    def _assign_partitions(self, scan: _Scan, old: str = "", only: str | None = None) -> bool:
-        """Move due runs from the partition `old` to the partitions for their limits.
+    def _assign_partitions(self, scan: _Scan, old: Collection[str] = (), only: Collection[str] | None = None) -> bool:
+        """Move due runs to the partitions for their limits.
 
-        If `only` names a job, the runs of other jobs stay.
+        Args:
+            scan: The state of the transaction.
+            old: The partitions to move runs from. By default, unpartitioned runs are moved.
+            only: The jobs whose runs to move, or `None` for all jobs.
 
         Returns:
             `True` if there were any runs to move.
@@ -193,11 +196,11 @@ class PartitionClaimer:
         request = scan.request
         jobs = request.jobs
         if only is not None:
-            jobs = {job: version for job, version in jobs.items() if job == only}
+            jobs = {job: version for job, version in jobs.items() if job in only}
         if not (old or partitions.is_partitioned(request.queue)):
             jobs = {job: version for job, version in jobs.items() if partitions.is_limited(job)}
         rows = self._lock_movable(scan, jobs, old)
-        assignments: list[tuple[str, str]] = []
+        assignments: dict[str, str] = {}
         # Runs of the same kind share a partition key, unless their limits depend on the payload.
         keys_by_kind: dict[Any, str] = {}
         for run_id, job, version, tenant, priority, payload in rows:
@@ -208,34 +211,31 @@ class PartitionClaimer:
                 run = partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
                 with suppress_instrumentation(suppress=False):  # `by=` may call application code.
                     keys_by_kind[kind] = partitions.compute_key(run, strict=False)
-            assignments.append((keys_by_kind[kind], run_id))
-        assignments.sort()
-        for partition_key, group in groupby(assignments, key=lambda assignment: assignment[0]):
-            self._sql.assign(scan.connection, [run_id for _, run_id in group], partition_key)
+            assignments[run_id] = keys_by_kind[kind]
+        self._sql.assign(scan.connection, assignments)
         return bool(rows)
 
-    def _lock_movable(self, scan: _Scan, jobs: Mapping[str, int], partition_key: str) -> Sequence[Any]:
-        """Lock a partition's due runs, skipping runs that a newer worker would reassign."""
+    def _lock_movable(self, scan: _Scan, jobs: Mapping[str, int], old: Collection[str]) -> Sequence[Any]:
+        """Lock the due runs to move, skipping runs that a newer worker would reassign."""
         if not jobs:
             return ()
         queue = scan.request.queue
-        where = scan.where
-        if jobs is not scan.request.jobs:
-            where = self._sql.common_parameters(self._context.namespace, replace(scan.request, jobs=jobs))
-        rows = self._sql.lock_due(scan.connection, where, partition_key, ASSIGN_BATCH_SIZE)
+        rows = self._sql.lock_due(scan.connection, self._for_jobs(scan, jobs), old or [""], ASSIGN_BATCH_SIZE)
         if not rows:
             return ()
         newer = self._versions.superseded(scan.connection, scan.owner, queue, {row[1] for row in rows})
         # Leave these jobs to the newer worker. Unpartitioned runs are still moved if
         # the newer definition has limits too.
-        excluded = {
-            job for job, worker in newer.items() if partition_key or not any(partition_layout(worker, job, queue))
-        }
+        excluded = {job for job, worker in newer.items() if old or not any(partition_layout(worker, job, queue))}
         if excluded:
-            return self._lock_movable(
-                scan, {job: version for job, version in jobs.items() if job not in excluded}, partition_key
-            )
+            return self._lock_movable(scan, {job: version for job, version in jobs.items() if job not in excluded}, old)
         return rows
+
+    def _for_jobs(self, scan: _Scan, jobs: Mapping[str, int]) -> Mapping[str, Any]:
+        """Return the common parameters for some of the request's jobs."""
+        if jobs is scan.request.jobs:
+            return scan.where
+        return self._sql.common_parameters(self._context.namespace, replace(scan.request, jobs=jobs))
 
     # --- claiming ----------------------------------------------------------------------------------------------------
 
@@ -263,25 +263,41 @@ class PartitionClaimer:
         }
         get_chunk = self._context.partitions.get_chunk
         chunks = {} if scan.request.poison_candidates else {key: chunk for key in free if (chunk := get_chunk(key))}
-        chunk_claimer = ChunkClaimer(self._sql, scan.connection, scan.where, now)
-        if chunks:  # The first run of a partition stands for its next chunk.
-            filling = chunk_claimer.find_filling(chunks, scan.candidates)
-            scan.queue.filling_for = min(filter(None, (scan.queue.filling_for, *filling.values())), default=None)
-            free = {key: 1 if key in chunks else count for key, count in free.items() if key not in filling}
-        elif len(free) == 1 and not scan.request.poison_candidates and not scan.order.heads:
+        if chunks:
+            return self._take_with_chunks(scan, capacity, free, chunks, now)
+        if len(free) == 1 and not scan.request.poison_candidates and not scan.order.heads:
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
             return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
+        run_ids = self._choose(scan, capacity, free)
+        claims = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, run_ids, owner, now)}
+        return [claims[run_id] for run_id in run_ids if run_id in claims]
+
+    def _take_with_chunks(
+        self, scan: _Scan, capacity: Capacity, free: Mapping[str, int], chunks: Mapping[str, Chunk], now: datetime
+    ) -> Sequence[Claim]:
+        """Claim chunks and single runs. The first run of a partition stands for its next chunk."""
+        # MySQL's statement repeats the list of jobs per chunk, so keep the list short.
+        jobs = {job: version for job, version in scan.request.jobs.items() if self._context.partitions.is_limited(job)}
+        claimer = ChunkClaimer(self._sql, scan.connection, self._for_jobs(scan, jobs), now)
+        filling = claimer.find_filling(chunks, scan.candidates)
+        scan.queue.filling_for = min(filter(None, (scan.queue.filling_for, *filling.values())), default=None)
+        free = {key: 1 if key in chunks else count for key, count in free.items() if key not in filling}
+        ready = {key: chunk for key, chunk in chunks.items() if key in free}
+        if len(ready) > MAX_CHUNKS:
+            capacity = capacity._replace(total=min(capacity.total, MAX_CHUNKS))
+        run_ids = self._choose(scan, capacity, free)
+        keys = {scan.candidates[key][0]: key for key in ready}
+        singles = [run_id for run_id in run_ids if run_id not in keys]
+        claims = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, singles, scan.owner, now)}
+        chosen = {keys[run_id]: ready[keys[run_id]] for run_id in run_ids if run_id in keys}
+        claims |= {scan.candidates[key][0]: claim for key, claim in claimer.claim(chosen, scan.owner).items()}
+        return [claims[run_id] for run_id in run_ids if run_id in claims]
+
+    def _choose(self, scan: _Scan, capacity: Capacity, free: Mapping[str, int]) -> Sequence[str]:
         choice = choose(self._read_ahead(scan, free), capacity, scan.queue.fairness)
         scan.queue.fairness.record(choice)
-        chunk_keys = {scan.candidates[key][0]: key for key in chunks}
-        single_ids = [run_id for run_id in choice.run_ids if run_id not in chunk_keys]
-        singles = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, single_ids, owner, now)}
-        claims = (
-            chunk_claimer.claim(key, chunks[key], owner) if (key := chunk_keys.get(run_id)) else singles.get(run_id)
-            for run_id in choice.run_ids
-        )
-        return [claim for claim in claims if claim is not None]
+        return choice.run_ids
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:
         """Return the candidates from the partitions that have capacity.
@@ -304,12 +320,10 @@ class PartitionClaimer:
         ]
         # An empty ID is the placeholder for the hot partition, whose runs have not been read yet.
         candidates = {partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()}
-        for *_, partition_key in nsmallest(READ_AHEAD_PARTITIONS, ranks):
-            if free[partition_key] > 1 or partition_key == cursor.hot:
-                candidates[partition_key] = self._sql.first(
-                    scan.connection, scan.where, partition_key, free[partition_key], cursor.since(partition_key)
-                )
-        return candidates
+        first = [key for *_, key in nsmallest(READ_AHEAD_PARTITIONS, ranks) if free[key] > 1 or key == cursor.hot]
+        return candidates | self._sql.first(
+            scan.connection, scan.where, {key: free[key] for key in first}, cursor.since
+        )
 
     # --- after the claim ---------------------------------------------------------------------------------------------
 
@@ -372,8 +386,8 @@ class PartitionClaimer:
             for run in (claim, *claim.followers)
         }
         self._sql.undo_claim(scan.connection, sorted(moved))
-        for partition_key in {partition_key for partition_key, *_ in stale} | {""}:
-            self._assign_partitions(scan, partition_key)
+        self._assign_partitions(scan, {partition_key for partition_key, *_ in stale})
+        self._assign_partitions(scan)
         return [claim for claim in claims if claim.run_id not in moved]
 
     def _adopt_newer_limits(self, scan: _Scan, stale: Sequence[tuple[str, str]], locked: LockedKeys) -> Collection[str]:

@@ -22,10 +22,10 @@ See `PartitionCursor.hot`.
 
 Candidates: TypeAlias = dict[str, list[str]]
 """The IDs of the first due runs, by partition key."""
-ReadPartitions: TypeAlias = Callable[[str, str, int], Mapping[str, str]]
-"""A function `(after, before, limit)` that lists partitions with their first runs.
+ReadPartitions: TypeAlias = Callable[[Sequence[tuple[str, str]], int], Mapping[str, str]]
+"""A function `(ranges, limit)` that lists partitions with their first runs.
 
-Both bounds are exclusive.
+The ranges are read in order, and their bounds are exclusive.
 """
 
 
@@ -80,12 +80,13 @@ class PartitionCursor:
             ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _upper_bound("9"))]
         if self.hot:
             ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
-        partitions: dict[str, str] = {}
+        partitions = read(ranges, size)
+        last = list(partitions)[-1] if len(partitions) >= size else ""
         for after, before in ranges:
-            if len(partitions) < size:
-                self._has_wrapped |= start <= after < self._position
-                partitions |= read(after, before, size - len(partitions))
-        self._position = next(reversed(partitions)) if len(partitions) >= size else ""
+            self._has_wrapped |= start <= after < self._position
+            if after < last < before:
+                break
+        self._position = last
         hot: Candidates = {self.hot: [""]} if self.hot else {}
         return hot | {partition_key: [run_id] for partition_key, run_id in partitions.items()}
 

@@ -16,6 +16,7 @@ from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs._store.sql.dialect import NewKeys
 from actorjobs._store.sql.syntax import statement
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -146,10 +147,9 @@ WHERE {syntax.in_ids} ORDER BY id {lock}"""
         return by_key
 
     def _assign(self, connection: Connection, run_ids: Sequence[str], lock: str) -> bool:
-        syntax = self._context.dialect.syntax
         by_key = self._compute_keys(connection, run_ids, lock)
-        update = f"""UPDATE actorjobs_runs SET {SET_ORDER_KEY_SQL},
-  partition_key = CASE WHEN {RUNNING_SQL} THEN partition_key ELSE '' END WHERE {syntax.in_ids}"""
-        for key, ids in by_key.items():
-            connection.execute(statement(syntax, update), {"order_key": key, "ids": syntax.pack_ids(ids)})
-        return bool(by_key)
+        keys = {run_id: NewKeys(order_key=key) for key, ids in by_key.items() for run_id in ids}
+        if keys:
+            assignments = f"{SET_ORDER_KEY_SQL}, partition_key = CASE WHEN {RUNNING_SQL} THEN partition_key ELSE '' END"
+            self._context.dialect.set_keys(connection, assignments, keys)
+        return bool(keys)

@@ -215,7 +215,12 @@ class Ordering:
             self._unpark(connection, following.values())
 
     def sweep(
-        self, connection: Connection, where: Mapping[str, Any], reassign: Callable[[str, str], bool], *, idle: bool
+        self,
+        connection: Connection,
+        where: Mapping[str, Any],
+        reassign: Callable[[Collection[str], Collection[str]], bool],
+        *,
+        idle: bool,
     ) -> float | None:
         """Unpark heads in the next parked partitions, and `reassign` unordered runs.
 
@@ -233,9 +238,11 @@ class Ordering:
         parked = self._sql.parked(connection, where, state.position, SWEEP_BATCH_SIZE)
         heads = find_heads(self._syntax, connection, [run_id for run_id, _ in parked.values()], where)
         has_moved = self._unpark(connection, heads.values())
-        for partition_key, (_, job) in parked.items():
-            if context.partitions.order_name(job, where["queue"]) is None:
-                has_moved |= reassign(partition_key, job)
+        unordered = {
+            key: job for key, (_, job) in parked.items() if not context.partitions.order_name(job, where["queue"])
+        }
+        if unordered:
+            has_moved |= reassign(unordered, set(unordered.values()))
         if has_moved:
             return 0.0
         pause = (time.monotonic() - started) / SWEEP_SHARE

@@ -5,9 +5,12 @@ The statements are identical on all databases except for the fragments in `SqlSy
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
 import orjson
@@ -15,13 +18,14 @@ from sqlalchemy import Connection, TextClause
 
 from actorjobs._jobs.partitions import PARKED, has_order_value, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
-from actorjobs._store.schema.columns import EPOCH, read_id
+from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRank
-from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.dialect import Dialect, NewKeys
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
-from actorjobs._store.sql.syntax import statement
+from actorjobs._store.sql.syntax import statement, union_all
 from actorjobs._support.clock import Clock
 
 SCAN_BATCH_SIZE: Final = 500
@@ -32,28 +36,29 @@ _NEXT_PARTITIONS: Final = {
     "by row": """
 WITH RECURSIVE found (id, partition_key, number) AS (
   SELECT id, partition_key, 1 FROM (
-    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > :after
-      AND partition_key < :before AND {claimable}
+    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > :each_after
+      AND partition_key < :each_before AND {claimable}
     ORDER BY partition_key, priority, available_at LIMIT 1) first
   UNION ALL
   SELECT following.id, following.partition_key, number + 1 FROM found CROSS JOIN LATERAL (
     SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > found.partition_key
-      AND partition_key < :before AND {claimable}
+      AND partition_key < :each_before AND {claimable}
     ORDER BY partition_key, priority, available_at LIMIT 1) following
   WHERE number < :most)
 SELECT partition_key, id FROM found ORDER BY number""",
     "by value": """
 WITH RECURSIVE found (run_id, number) AS (
-  SELECT (SELECT id FROM {due} WHERE {where} AND partition_key > :after AND partition_key < :before AND {claimable}
-    ORDER BY partition_key, priority, available_at LIMIT 1), 1
+  SELECT (SELECT id FROM {due} WHERE {where} AND partition_key > :each_after AND partition_key < :each_before
+    AND {claimable} ORDER BY partition_key, priority, available_at LIMIT 1), 1
   UNION ALL
   SELECT (SELECT id FROM {due} WHERE {where}
     AND partition_key > (SELECT partition_key FROM actorjobs_runs WHERE id = run_id)
-    AND partition_key < :before AND {claimable} ORDER BY partition_key, priority, available_at LIMIT 1), number + 1
+    AND partition_key < :each_before AND {claimable} ORDER BY partition_key, priority, available_at LIMIT 1), number + 1
   FROM found WHERE run_id IS NOT NULL AND number < :most)
 SELECT partition_key, id FROM found JOIN actorjobs_runs ON id = run_id ORDER BY number""",
     "never": """
-SELECT partition_key, id FROM {due} WHERE {where} AND partition_key > :after AND partition_key < :before AND {claimable}
+SELECT partition_key, available_at, id FROM {due}
+WHERE {where} AND partition_key > :each_after AND partition_key < :each_before AND {claimable}
 ORDER BY partition_key, priority, available_at LIMIT :most""",
 }
 """Queries for partitions and their first claimable runs, by `SqlSyntax.seeks`.
@@ -62,8 +67,15 @@ The `"by row"` and `"by value"` queries are loose index scans that read one entr
 partition. The `"never"` query reads all runs in index order.
 """
 
+_LATERAL: Final = """
+SELECT found.* FROM json_to_recordset(CAST(CAST(:each AS text) AS json))
+  AS given (each_key text, each_most int, each_since timestamptz, each_after text, each_before text)
+CROSS JOIN LATERAL ({}) found"""
+_EACH_PARAMETER: Final = re.compile(r":(each_\w+)")
+"""A parameter that differs between the repetitions of a query."""
+
 _GROUPED_PARTITIONS: Final = """
-SELECT partition_key, min(id) AS id FROM {due} WHERE {where} AND partition_key > :after
+SELECT partition_key, min(id) AS id FROM {due} WHERE {where} AND partition_key > :each_after
 GROUP BY partition_key ORDER BY partition_key LIMIT :most"""
 
 RUNNING_LIMITED_SQL: Final = """FROM actorjobs_runs
@@ -73,19 +85,19 @@ GROUP BY partition_key"""
 """The clauses that group running runs with limits by partition."""
 
 # The rank comes first, because on MySQL each assignment sees the earlier ones.
-SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = :order_key THEN order_rank
+SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = {{order_key}} THEN order_rank
   WHEN state = 'running' THEN {OrderRank.STARTED}
   WHEN order_rank >= {OrderRank.PINNED} THEN order_rank
   WHEN order_key IS NULL AND attempt > 0 AND first_inserted_at IS NULL THEN {OrderRank.ATTEMPTED}
   WHEN order_key IS NOT NULL AND order_rank < {OrderRank.WAITING} THEN {OrderRank.ATTEMPTED}
-  ELSE {OrderRank.WAITING} END, order_key = :order_key"""
+  ELSE {OrderRank.WAITING} END, order_key = {{order_key}}"""
 """The assignments that add a run to the order of a key, unless it has that key."""
+SET_PARTITION_KEY_SQL: Final = "partition_key = {partition_key}"
 
 
 class ChunkRow(NamedTuple):
-    """A due run that may join a chunk. Rows sort in the order in which they became due."""
+    """A due run that may join a chunk."""
 
-    available_at: Any
     run_id: str
     lost_attempts: int
     timeout: float | None
@@ -100,6 +112,7 @@ class PartitionSql:
 
     def __init__(self, dialect: Dialect, clock: Clock) -> None:
         syntax = self._syntax = dialect.syntax
+        self._dialect = dialect
         self._clock = clock
         self.by_id = ClaimById(syntax)
         now = ":now" if dialect.binds_time else syntax.now
@@ -114,25 +127,22 @@ class PartitionSql:
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
         claimable = f"lost_attempts < 2 AND {is_free}"
         self._partitions = [
-            self._text(
-                _NEXT_PARTITIONS[syntax.seeks].format(due=due, where=f"{in_queue} AND {waiting}", claimable=claimable)
-            )
+            _NEXT_PARTITIONS[syntax.seeks].format(due=due, where=f"{in_queue} AND {waiting}", claimable=claimable)
             for waiting in syntax.is_waiting
         ]
         parked = _GROUPED_PARTITIONS if syntax.seeks == "never" else _NEXT_PARTITIONS[syntax.seeks]
         self._parked = [
-            self._text(f"""
+            f"""
 SELECT parked.partition_key, r.id, r.job
 FROM ({parked.format(due=due, where=f"{in_queue} AND {waiting}", claimable="1 = 1")}) parked
-JOIN actorjobs_runs r ON r.id = parked.id""")
+JOIN actorjobs_runs r ON r.id = parked.id"""
             for waiting in syntax.is_waiting
         ]
         self._first = [
-            self._text(f"""
-SELECT available_at, id FROM {due} WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
-  AND available_at >= :since
-  AND {claimable}
-ORDER BY priority, available_at LIMIT :most""")
+            f"""
+SELECT partition_key, available_at, id FROM {due} WHERE {in_queue} AND {waiting} AND partition_key = :each_key
+  AND available_at >= :each_since AND {claimable}
+ORDER BY priority, available_at LIMIT :each_most"""
             for waiting in syntax.is_waiting
         ]
         self._claim_first = self._text(f"""
@@ -143,12 +153,19 @@ ORDER BY priority, available_at LIMIT :most""")
   ORDER BY priority, available_at LIMIT :most {skipping}))
 RETURNING {CLAIMED_SQL}""")
         self._chunk = [
-            self._text(f"""
-SELECT available_at, id, lost_attempts, timeout, length(payload) FROM {due}
-WHERE {in_queue} AND {waiting} AND partition_key = :partition_key AND {claimable}
-ORDER BY priority, available_at LIMIT :most {skipping}""")
+            f"""
+SELECT partition_key, available_at, id, lost_attempts, timeout, length(payload) FROM {due}
+WHERE {in_queue} AND {waiting} AND partition_key = :each_key AND {claimable}
+ORDER BY priority, available_at LIMIT :each_most {skipping}"""
             for waiting in syntax.is_waiting
         ]
+        waiting_runs = f"{due} WHERE {WAITING_SQL}"
+        if len(syntax.is_waiting) > 1:  # In a correlated subquery, MySQL uses an index only for equality.
+            states = " UNION ALL ".join(f"SELECT '{state}' AS name" for state in sorted(WAITING))
+            waiting_runs = f"({states}) states STRAIGHT_JOIN {due} WHERE state = states.name"
+        self._in_same_partition = (
+            f"SELECT 1 FROM {waiting_runs} AND {in_queue} AND partition_key = given.partition_key AND {claimable}"
+        )
         self._due_times = self._text(
             f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {syntax.in_ids}"
         )
@@ -158,21 +175,14 @@ WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '
   AND partition_key < '{PARKED}'
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
-            self._text(f"""
+            f"""
 SELECT id, job, version, tenant, priority, payload FROM {due}
-WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
+WHERE {in_queue} AND {waiting} AND {self._in_list("partition_key", "keys")}
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
   AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
-LIMIT :most {skipping}""")
+LIMIT :most {skipping}"""
             for waiting in syntax.is_waiting
         ]
-        self._assign = self._text(f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {syntax.in_ids}")
-        self._assign_ordered = self._text(
-            f"UPDATE actorjobs_runs SET partition_key = :partition_key, {SET_ORDER_KEY_SQL} WHERE {syntax.in_ids}"
-        )
-        self._add_order_key = self._text(
-            f"UPDATE actorjobs_runs SET {SET_ORDER_KEY_SQL} WHERE {syntax.in_ids} AND order_key IS NULL"
-        )
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
             "wait": self._text(syntax.lock_with_timeout.format(rows=keys, order=in_order)),
@@ -207,51 +217,95 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             "versions": orjson.dumps(dict(request.jobs)).decode(),
         } | self._time
 
+    def _fetch(self, connection: Connection, queries: Sequence[str], values: Mapping[str, Any]) -> list[Any]:
+        """Return the rows of all queries, in one round trip."""
+        return list(connection.execute(self._text(union_all(queries)), values))
+
+    def _fetch_each(
+        self, connection: Connection, queries: Sequence[str], where: Mapping[str, Any], each: Sequence[dict[str, Any]]
+    ) -> list[Any]:
+        """Repeat queries for several sets of `:each_` parameters, in one round trip to a server."""
+        if len(each) <= 1 or self._syntax.seeks == "by value":
+            return [row for own in each for row in self._fetch(connection, queries, {**where, **own})]
+        if self._syntax.seeks == "by row":
+            return self._fetch(connection, [_repeat(queries[0])], {**where, "each": orjson.dumps(each).decode()})
+        # MariaDB has no lateral joins. The union is too large and varied to be worth caching.
+        union = union_all([_number(query, number) for number in range(len(each)) for query in queries])
+        values = {f"{name}_{number}": value for number, own in enumerate(each) for name, value in own.items()}
+        uncached = statement.__wrapped__(self._syntax, union)
+        return list(connection.execute(uncached, {**where, **values}, execution_options={"compiled_cache": None}))
+
     def partitions(
-        self, connection: Connection, where: Mapping[str, Any], after: str, before: str, limit: int
+        self, connection: Connection, where: Mapping[str, Any], ranges: Sequence[tuple[str, str]], limit: int
     ) -> dict[str, str]:
         """Return up to `limit` claimable partitions in order, each with its first run.
 
-        The bounds `after` and `before` are exclusive. MySQL has to read every run of a
-        partition, so it may return fewer partitions if one contains thousands of runs.
+        The bounds of each range are exclusive.
+        """
+        each = [{"each_after": after, "each_before": before} for after, before in ranges]
+        if self._syntax.seeks == "by row":
+            values = {**where, "each": orjson.dumps(each).decode(), "most": limit}
+            rows = self._fetch(connection, [f"{_repeat(self._partitions[0])} LIMIT :most"], values)
+            return {row[0]: read_id(row[1]) for row in rows}
+        partitions: dict[str, str] = {}
+        for bounds in each:
+            if len(partitions) < limit:
+                partitions |= self._read_range(connection, {**where, **bounds}, limit - len(partitions))
+        return partitions
+
+    def _read_range(self, connection: Connection, where: Mapping[str, Any], limit: int) -> dict[str, str]:
+        """Return the first partitions of one range.
+
+        MySQL has to read every run of a partition, so it may return fewer partitions if
+        one contains thousands of runs.
         """
         if self._syntax.seeks != "never":
-            rows = connection.execute(self._partitions[0], {**where, "after": after, "before": before, "most": limit})
+            rows = self._fetch(connection, self._partitions, {**where, "most": limit})
             return {row[0]: read_id(row[1]) for row in rows}
         first_runs: dict[str, str] = {}
-        for query in self._partitions:
-            reached = after
-            partitions: dict[str, str] = {}
-            for _ in range(MAX_SCAN_BATCHES):
-                values = {**where, "after": reached, "before": before, "most": SCAN_BATCH_SIZE}
-                entries = list(connection.execute(query, values))
-                for partition_key, run_id in entries:
-                    if partition_key not in partitions:
-                        partitions[partition_key] = read_id(run_id)
-                if len(entries) < SCAN_BATCH_SIZE or len(partitions) >= limit:
-                    break
-                reached = entries[-1][0]
-            first_runs |= {
-                partition_key: min(run_id, first_runs.get(partition_key, run_id))
-                for partition_key, run_id in partitions.items()
+        # The position of each waiting state whose index range has not been read to the end.
+        reached = dict.fromkeys(range(len(self._partitions)), where["each_after"])
+        for _ in range(MAX_SCAN_BATCHES):
+            queries = [
+                f"SELECT {number}, found.* FROM ({_number(self._partitions[number], number)}) found"
+                for number in reached
+            ]
+            values = {**where, "most": SCAN_BATCH_SIZE}
+            for number, after in reached.items():
+                values |= {f"each_after_{number}": after, f"each_before_{number}": where["each_before"]}
+            rows = sorted(map(tuple[Any, ...], self._fetch(connection, queries, values)))
+            for (_state, key), group in groupby(rows, key=itemgetter(0, 1)):
+                run_id = read_id(next(group)[-1])
+                first_runs[key] = min(run_id, first_runs.get(key, run_id))
+            counts = Counter(row[0] for row in rows)
+            reached = {
+                number: last
+                for number, last in {row[0]: row[1] for row in rows}.items()
+                if counts[number] == SCAN_BATCH_SIZE and sum(key <= last for key in first_runs) < limit
             }
+            if not reached:
+                break
         return dict(sorted(first_runs.items())[:limit])
 
     def parked(
         self, connection: Connection, where: Mapping[str, Any], after: str, limit: int
     ) -> dict[str, tuple[str, str]]:
         """Return up to `limit` parked partitions, each with the ID and job of one run."""
-        values = {**where, "after": after, "before": f"{PARKED}\U0010ffff", "most": limit}
-        rows = (row for query in self._parked for row in connection.execute(query, values))
+        values = {**where, "each_after": after, "each_before": f"{PARKED}\U0010ffff", "most": limit}
+        rows = self._fetch(connection, self._parked, values)
         return dict(sorted({row[0]: (read_id(row[1]), row[2]) for row in rows}.items())[:limit])
 
     def first(
-        self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int, since: datetime = EPOCH
-    ) -> list[str]:
-        """Return the IDs of the first runs in a partition, due at or after `since`."""
-        values = {**where, "partition_key": partition_key, "most": limit, "since": since}
-        rows = [row for statement in self._first for row in connection.execute(statement, values)]
-        return [read_id(run_id) for _, run_id in (sorted(rows)[:limit] if len(self._first) > 1 else rows)]
+        self,
+        connection: Connection,
+        where: Mapping[str, Any],
+        limits: Mapping[str, int],
+        since: Callable[[str], datetime],
+    ) -> dict[str, list[str]]:
+        """Return the IDs of the first runs of each partition, due at or after `since(key)`."""
+        each = [{"each_key": key, "each_most": limit, "each_since": since(key)} for key, limit in limits.items()]
+        rows = _group_first(self._fetch_each(connection, self._first, where, each), limits)
+        return {key: [read_id(row[2]) for row in group] for key, group in rows.items()}
 
     def claim_first(
         self,
@@ -265,18 +319,29 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
     ) -> list[Claim]:
         """Claim the first runs of a partition."""
         if not self._syntax.has_returning:
-            return self.by_id.claim(connection, self.first(connection, where, partition_key, limit, since), owner, now)
+            [run_ids] = self.first(connection, where, {partition_key: limit}, lambda _: since).values()
+            return self.by_id.claim(connection, run_ids, owner, now)
         values = {**where, "partition_key": partition_key, "most": limit, "since": since, "owner": owner, "at": now}
         claims = [row_to_claim(row) for row in connection.execute(self._claim_first, values)]
         return sorted(claims, key=lambda claim: (claim.available_at, claim.run_id))
 
-    def lock_chunk(
-        self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int
-    ) -> list[ChunkRow]:
-        """Lock and return the first claimable runs of a partition."""
-        values = {**where, "partition_key": partition_key, "most": limit}
-        rows = (row for query in self._chunk for row in connection.execute(query, values))
-        return sorted(ChunkRow(row[0], read_id(row[1]), *row[2:]) for row in rows)[:limit]
+    def lock_chunks(
+        self, connection: Connection, where: Mapping[str, Any], sizes: Mapping[str, int]
+    ) -> dict[str, list[ChunkRow]]:
+        """Lock and return the first claimable runs of each partition."""
+        each = [{"each_key": key, "each_most": size} for key, size in sizes.items()]
+        rows = _group_first(self._fetch_each(connection, self._chunk, where, each), sizes)
+        return {key: [ChunkRow(read_id(row[2]), *row[3:]) for row in group] for key, group in rows.items()}
+
+    def find_full(self, connection: Connection, where: Mapping[str, Any], sizes: Mapping[str, int]) -> set[str]:
+        """Return the IDs of the runs whose partition has at least `sizes[id]` claimable runs."""
+        if not sizes:
+            return set()
+        distinct = sorted(set(sizes.values()))  # An offset must be a constant.
+        probes = ", ".join(f"({self._in_same_partition} LIMIT 1 OFFSET {size - 1})" for size in distinct)
+        query = f"SELECT {probes}, id FROM actorjobs_runs given WHERE {self._syntax.in_ids}"
+        rows = self._fetch(connection, [query], {**where, "ids": self._syntax.pack_ids(list(sizes))})
+        return {run_id for row in rows if row[distinct.index(sizes[run_id := read_id(row[-1])])]}
 
     def due_times(self, connection: Connection, run_ids: Sequence[str]) -> dict[str, datetime]:
         """Return the times at which runs became due, omitting runs with lost attempts."""
@@ -292,21 +357,32 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             run_ids.setdefault(partition_key, []).append(read_id(run_id))
         return run_ids
 
-    def lock_due(self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int) -> list[Any]:
-        """Lock and return the due runs in a partition."""
-        values = {**where, "partition_key": partition_key, "most": limit}
-        return [(read_id(row[0]), *row[1:]) for query in self._within for row in connection.execute(query, values)]
+    def lock_due(
+        self, connection: Connection, where: Mapping[str, Any], partition_keys: Collection[str], limit: int
+    ) -> list[Any]:
+        """Lock and return the due runs in these partitions."""
+        values = {**where, "keys": self._pack(sorted(partition_keys)), "most": limit}
+        return [(read_id(row[0]), *row[1:]) for row in self._fetch(connection, self._within, values)]
 
-    def assign(self, connection: Connection, run_ids: Sequence[str], partition_key: str) -> None:
-        """Move runs into a partition."""
-        order_key = parse_order_key(partition_key)
-        values = {"ids": self._syntax.pack_ids(run_ids), "partition_key": partition_key, "order_key": order_key}
-        if order_key is not None and has_order_value(order_key):
-            connection.execute(self._assign_ordered, values)
-            return
-        connection.execute(self._assign, values)
-        if order_key is not None:  # A worker that cannot read the payload must not take a run out of its order.
-            connection.execute(self._add_order_key, values)
+    def assign(self, connection: Connection, partition_keys: Mapping[str, str]) -> None:
+        """Move locked runs into partitions, given by run ID."""
+        unordered: dict[str, NewKeys] = {}
+        ordered: dict[str, NewKeys] = {}
+        without_value: dict[str, NewKeys] = {}
+        for run_id, partition_key in partition_keys.items():
+            order_key = parse_order_key(partition_key)
+            if order_key is not None and has_order_value(order_key):
+                ordered[run_id] = NewKeys(partition_key=partition_key, order_key=order_key)
+                continue
+            unordered[run_id] = NewKeys(partition_key=partition_key)
+            if order_key is not None:
+                without_value[run_id] = NewKeys(order_key=order_key)
+        if ordered:
+            self._dialect.set_keys(connection, f"{SET_PARTITION_KEY_SQL}, {SET_ORDER_KEY_SQL}", ordered)
+        if unordered:
+            self._dialect.set_keys(connection, SET_PARTITION_KEY_SQL, unordered)
+        if without_value:  # A worker that cannot read the payload must not take a run out of its order.
+            self._dialect.set_keys(connection, SET_ORDER_KEY_SQL, without_value, "order_key IS NULL")
 
     def keys(
         self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
@@ -346,6 +422,24 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
 
     def _pack(self, values: Sequence[str]) -> Any:
         return self._syntax.pack(values)
+
+
+def _repeat(query: str) -> str:
+    """Repeat a query on PostgreSQL for every object in the JSON array `:each`."""
+    return _LATERAL.format(query.replace(":each_", "each_"))
+
+
+def _number(query: str, number: int) -> str:
+    """Append a number to the names of a query's `:each_` parameters."""
+    return _EACH_PARAMETER.sub(rf":\1_{number}", query)
+
+
+def _group_first(rows: Sequence[Any], limits: Mapping[str, int]) -> dict[str, list[Any]]:
+    """Return the first rows per partition. A row starts with its partition key, due time, and ID."""
+    groups: dict[str, list[Any]] = {key: [] for key in limits}
+    for row in sorted(rows, key=itemgetter(1, 2)):
+        groups[row[0]].append(row)
+    return {key: group[: limits[key]] for key, group in groups.items()}
 
 
 def partial_envelope(

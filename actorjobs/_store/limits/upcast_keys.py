@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence, Set
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, select
 
 from actorjobs._jobs.partitions import MAX_CACHE_SIZE, parse_limit_keys
 from actorjobs._model.claims import Claim
 from actorjobs._store.context import StoreContext
-from actorjobs._store.limits.statements import partial_envelope
+from actorjobs._store.limits.statements import SET_PARTITION_KEY_SQL, partial_envelope
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
+from actorjobs._store.sql.dialect import NewKeys
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 _COLUMNS = ("queue", "id", "job", "version", "tenant", "priority", "payload")
@@ -34,24 +36,29 @@ class UpcastKeys:
 
     def _update_running(self, connection: Connection) -> None:
         is_limited = runs.c.namespace == self._context.namespace, as_indexed(RUNNING_SQL), runs.c.partition_key != ""
-        for row in connection.execute(select(*runs.c[_COLUMNS]).where(*is_limited).order_by(runs.c.id)).all():
-            if self._context.partitions.needs_upcast(row.job, row.queue, row.version):
-                statement = update(runs).where(runs.c.id == row.id, *is_limited)
-                connection.execute(statement.values(partition_key=self._compute_key(*row)))
+        keys = {
+            row.id: NewKeys(partition_key=self._compute_key(*row))
+            for row in connection.execute(select(*runs.c[_COLUMNS]).where(*is_limited))
+            if self._context.partitions.needs_upcast(row.job, row.queue, row.version)
+        }
+        if keys:
+            connection.execute(
+                select(runs.c.id).where(among(runs.c.id, keys)).order_by(runs.c.id).with_for_update()
+            ).all()
+            is_counted = f"{RUNNING_SQL} AND partition_key <> ''"
+            self._context.dialect.set_keys(connection, SET_PARTITION_KEY_SQL, keys, is_counted)
 
     def find_escaping(self, connection: Connection, keys: Set[str]) -> set[str]:
         """Return the IDs of the waiting runs that have one of these limit keys, if their upcast changes it."""
         is_limited = runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.partition_key != ""
         partitions = connection.scalars(select(runs.c.partition_key).where(*is_limited).distinct()).all()
+        held = {partition: shared for partition in partitions if (shared := keys & set(parse_limit_keys(partition)))}
+        query = select(runs.c.partition_key, *runs.c[_COLUMNS]).where(*is_limited, among(runs.c.partition_key, held))
         return {
             row.id
-            for partition_key in partitions
-            if (held := keys & set(parse_limit_keys(partition_key)))
-            for row in connection.execute(
-                select(*runs.c[_COLUMNS]).where(*is_limited, runs.c.partition_key == partition_key)
-            )
+            for row in connection.execute(query)
             if self._context.partitions.needs_upcast(row.job, row.queue, row.version)
-            and held - set(parse_limit_keys(self._compute_key(*row, keep_overrides=False)))
+            and held[row.partition_key] - set(parse_limit_keys(self._compute_key(*row[1:], keep_overrides=False)))
         }
 
     def find_outdated(self, claims: Sequence[Claim]) -> list[Claim]:

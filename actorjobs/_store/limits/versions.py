@@ -33,8 +33,9 @@ class LimitVersions:
             "SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND metadata IS NOT NULL "
             "ORDER BY started_at, id",
         )
+        in_ids = context.dialect.syntax.in_list.format(column="id", name="keys")
         self._select_metadata = statement(
-            context.dialect.syntax, "SELECT metadata FROM actorjobs_workers WHERE namespace = :ns AND id = :id"
+            context.dialect.syntax, f"SELECT id, metadata FROM actorjobs_workers WHERE namespace = :ns AND {in_ids}"
         )
         self._workers: dict[str, WorkerMetadata] = {}
         """A cache of metadata by worker ID.
@@ -81,14 +82,14 @@ class LimitVersions:
     def _read_workers(self, connection: Connection) -> dict[str, WorkerMetadata]:
         """Return the active workers, oldest first."""
         where = {"ns": self._context.namespace}
-        workers: dict[str, WorkerMetadata] = {}
-        for (worker_id,) in list(connection.execute(self._select_active, where)):
-            worker = self._workers.get(worker_id)
-            if worker is None:
-                rows = list(connection.execute(self._select_metadata, {**where, "id": worker_id}))
-                worker = parse_worker_metadata(rows[0][0]) if rows else None
-            workers[worker_id] = worker or WorkerMetadata()
-        if self._context.partitions.has_order and workers.keys() - self._workers.keys():
+        active = [row[0] for row in connection.execute(self._select_active, where)]
+        new = [worker_id for worker_id in active if worker_id not in self._workers]
+        known = self._workers
+        if new:
+            rows = connection.execute(self._select_metadata, {**where, "keys": self._context.dialect.syntax.pack(new)})
+            known = known | {row[0]: parse_worker_metadata(row[1]) or WorkerMetadata() for row in rows}
+        workers = {worker_id: known.get(worker_id) or WorkerMetadata() for worker_id in active}
+        if new and self._context.partitions.has_order:
             self._context.jobs.load(connection)  # A new worker may have renamed an ordered job.
         self._workers = workers
         return workers

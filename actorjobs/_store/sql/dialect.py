@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, TypedDict
 
 import orjson
 from sqlalchemy import (
@@ -33,6 +33,13 @@ from actorjobs._store.sql.scan_cursor import scan_cursors
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import get_pacing
+
+
+class NewKeys(TypedDict, total=False):
+    """The values of one run for `Dialect.set_keys`."""
+
+    partition_key: str
+    order_key: str
 
 
 class Dialect(ABC):
@@ -124,6 +131,15 @@ class Dialect(ABC):
 
         Returns:
             The run ID and name of each saved entry.
+        """
+
+    @abstractmethod
+    def set_keys(
+        self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
+    ) -> None:
+        """Update locked runs with different keys, given by run ID, in one round trip.
+
+        `assignments` refers to a run's new keys as `{partition_key}` and `{order_key}`.
         """
 
     def running_attempts(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -78,11 +79,16 @@ class SqlSyntax:
         return text(sql).bindparams(*lists)
 
 
+def union_all(queries: Sequence[str]) -> str:
+    """Combine queries. On MySQL, each may have its own order, limit, and locking clause."""
+    return queries[0] if len(queries) == 1 else " UNION ALL ".join(f"({query})" for query in queries)
+
+
 @cache
 def statement(syntax: SqlSyntax, sql: str) -> TextClause:
     """Build a text statement whose `now`, `at`, and `since` parameters are timestamps.
 
     The result is cached, because all stores use the same statements.
     """
-    timestamps = [name for name in ("now", "at", "since") if f":{name}" in sql]
+    timestamps = sorted(set(re.findall(r":(now|at|since|each_since\w*)\b", sql)))
     return syntax.text(sql).bindparams(*(bindparam(name, type_=UtcDateTime) for name in timestamps))

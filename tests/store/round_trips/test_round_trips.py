@@ -10,7 +10,9 @@ from pkgutil import iter_modules
 
 import pytest
 
+from actorjobs._support import pacing
 from tests.store import round_trips
+from tests.store.databases import emptied
 from tests.store.round_trips.support import OPERATIONS, count_round_trips
 
 SMALL_SIZE = 3
@@ -19,10 +21,17 @@ for module in iter_modules(round_trips.__path__, f"{round_trips.__name__}."):
     import_module(module.name)
 
 
+@pytest.fixture(autouse=True)
+def disable_throttles(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the elapsed time from deciding whether a claim assigns partitions or sweeps."""
+    monkeypatch.setattr(pacing, "_PACED", pacing._UNPACED)
+
+
 @pytest.mark.parametrize("name", OPERATIONS)
 async def test_round_trips_do_not_grow(any_url: str, name: str) -> None:
     perform, size, at_most = OPERATIONS[name]
     small = await count_round_trips(any_url, perform, SMALL_SIZE)
+    await emptied(any_url)  # Worker IDs are unique across namespaces.
     large = await count_round_trips(any_url, perform, size)
     print(f"{name}: {small} round trips for {SMALL_SIZE}, and {large} for {size}")
     assert 0 < large <= small

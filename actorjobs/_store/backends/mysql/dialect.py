@@ -10,7 +10,7 @@ group and then passed as a parameter.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence, Sized
+from collections.abc import Generator, Mapping, Sequence, Sized
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache
@@ -30,7 +30,7 @@ from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.schema.columns import read_id, to_bytes, to_digits
 from actorjobs._store.schema.tables import attempts, runs
-from actorjobs._store.sql.dialect import Dialect, json_path
+from actorjobs._store.sql.dialect import Dialect, NewKeys, json_path
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, bind_types, build_single_insert, present_values
 from actorjobs._store.sql.rows import (
     NO_FIRST_SUCCESS,
@@ -184,6 +184,13 @@ class MysqlDialect(Dialect):
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         return _read_next_due(connection, (namespace, queue), to_naive(self.now(connection)))
+
+    def set_keys(
+        self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
+    ) -> None:
+        assignments = assignments.format(partition_key="new_partition_key", order_key="new_order_key")
+        rows = orjson.dumps([{**new, "id": run_id} for run_id, new in keys.items()]).decode()
+        connection.exec_driver_sql(f"{sql.SET_KEYS} {assignments} WHERE {condition}", (rows,))
 
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False

@@ -106,6 +106,12 @@ UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at =
 WHERE id IN ({{ids}})
 """
 
+SET_KEYS = f"""
+UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (run_id varchar(36) PATH '$.id',
+    new_partition_key varchar(500) PATH '$.partition_key', new_order_key varchar(132) PATH '$.order_key')) d
+  STRAIGHT_JOIN actorjobs_runs FORCE INDEX (PRIMARY) ON id = {_TO_BYTES.format("d.run_id")}
+SET"""
+
 LOCK_RUNNING = f"""
 SELECT id, attempt, claimed_by, claimed_at, available_at, reason, {TO_CANCEL_SQL} AS is_to_cancel,
   cancel_requested_at, UTC_TIMESTAMP(6) AS read_at

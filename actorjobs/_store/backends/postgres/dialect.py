@@ -56,7 +56,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
-from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.dialect import Dialect, NewKeys
 from actorjobs._store.sql.new_rows import (
     COLUMNS,
     PER_RUN_COLUMNS,
@@ -76,7 +76,7 @@ from actorjobs._store.sql.rows import (
     settled_row,
     split_by_size,
 )
-from actorjobs._store.sql.syntax import SqlSyntax
+from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
 
@@ -573,6 +573,14 @@ class PostgresDialect(Dialect):
         where = {"ns": namespace, "queue": queue} | self._time_parameters()
         [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+
+    def set_keys(
+        self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
+    ) -> None:
+        # Unlike a join, a lookup in an object leaves the planner no choice of index.
+        lookups = {name: f"(CAST(:new AS jsonb) -> {_ID_TEXT} ->> '{name}')" for name in NewKeys.__annotations__}
+        sql = f"UPDATE actorjobs_runs SET {assignments.format_map(lookups)} WHERE {SYNTAX.in_ids} AND {condition}"
+        connection.execute(statement(SYNTAX, sql), {"ids": list(keys), "new": orjson.dumps(keys).decode()})
 
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False

@@ -6,7 +6,7 @@ Writes run inside `BEGIN IMMEDIATE`, so nothing can change between two statement
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -31,7 +31,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
-from actorjobs._store.sql.dialect import Dialect, json_path
+from actorjobs._store.sql.dialect import Dialect, NewKeys, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
 from actorjobs._store.sql.rows import (
     CLAIM_COLUMNS,
@@ -222,6 +222,13 @@ class SqliteDialect(Dialect):
             next_due=None if due is None else (from_micros(due) - from_micros(now)).total_seconds(),
             has_poison_candidates=connection.exec_driver_sql(_POISON_CANDIDATE_DUE, where).first() is not None,
         )
+
+    def set_keys(
+        self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
+    ) -> None:
+        assignments = assignments.format(partition_key=":partition_key", order_key=":order_key")
+        rows = [{**new, "id": to_bytes(run_id)} for run_id, new in keys.items()]
+        connection.exec_driver_sql(f"UPDATE actorjobs_runs SET {assignments} WHERE id = :id AND {condition}", rows)
 
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False

@@ -1,0 +1,138 @@
+"""Operations that claim runs or maintain their limits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from pydantic import BaseModel
+
+import actorjobs as aj
+from actorjobs._jobs import Partitions, get_definition
+from actorjobs._model.claims import Claim
+from actorjobs._model.run import Envelope, Outcome
+from actorjobs._store.limits.upcast_keys import UpcastKeys
+from actorjobs._store.records import WorkerMetadata
+from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
+from tests.store.conformance.support import JOB, QUEUE, ending, settle, worker
+from tests.store.conformance.support import accepted as accepted_without_partition
+from tests.store.round_trips.support import Trial, operation
+
+CONCURRENCY = aj.Concurrency(5, by="customer_id")
+RATE = aj.Rate(10, per=3600, by="customer_id")
+ORDERED = aj.Ordered(by="customer_id")
+BREAKER = aj.Breaker(by="customer_id", after=1, of=1, pause=3600)
+
+
+class Customer(BaseModel):
+    customer_id: int
+
+
+def per_customer(trial: Trial, count: int = 1) -> list[Envelope]:
+    return [for_customer(number, tenant=f"t{number}") for _ in range(count) for number in range(trial.size)]
+
+
+async def measure_claim(trial: Trial, **fields: Any) -> Sequence[Claim]:
+    with trial.measure():
+        return await claim_runs(trial.store, **fields)
+
+
+@operation("concurrency", limits=[CONCURRENCY])
+@operation("rate", size=100, at_most=30, limits=[RATE])
+@operation("order", limits=[ORDERED])
+@operation("breaker", limits=[BREAKER])
+@operation("fairness", limits=[], fair_by="tenant")
+async def claim_with(trial: Trial, limits: Sequence[Any], **queue: Any) -> None:
+    await set_limits(trial.store, *limits, **queue)
+    await accepted(trial.store, *per_customer(trial))
+    assert len(await measure_claim(trial)) == trial.size
+
+
+@operation("rate", limits=[RATE])
+@operation("order", limits=[ORDERED])
+@operation("fairness", limits=[], fair_by="tenant")
+async def claim_unpartitioned_with(trial: Trial, limits: Sequence[Any], **queue: Any) -> None:
+    await set_limits(trial.store, *limits, **queue)
+    await accepted_without_partition(trial.store, *per_customer(trial))
+    assert len(await measure_claim(trial)) == trial.size
+
+
+@operation("to rate", before=aj.Concurrency(5, by="tenant"), after=RATE)
+@operation("to order", before=aj.Concurrency(5, by="tenant"), after=ORDERED)
+@operation("from order", before=ORDERED, after=RATE)
+async def claim_after_change(trial: Trial, before: Any, after: Any) -> None:
+    await set_limits(trial.store, before)
+    await accepted(trial.store, *per_customer(trial))
+    await set_limits(trial.store, after)
+    assert len(await measure_claim(trial) or await claim_runs(trial.store)) == trial.size
+
+
+@operation()
+async def claim_among_new_workers(trial: Trial) -> None:
+    await set_limits(trial.store, RATE)
+    for number in range(trial.size):
+        await trial.store.workers.register(worker(f"new-{number}", metadata=WorkerMetadata()))
+    await measure_claim(trial)
+
+
+@operation("parks", after=ORDERED)
+@operation("reassigns", after=RATE)
+async def claim_behind_retries(trial: Trial, after: Any) -> None:
+    store = await set_limits(trial.store, ORDERED)
+    await accepted(store, *per_customer(trial, 2))
+    await settle(store, *(ending(claim, Outcome.FAILED, delay=3600) for claim in await claim_runs(store)))
+    assert await measure_claim(trial) == []
+    await set_limits(store, after)
+    assert await measure_claim(trial) == []
+    assert len(await claim_runs(store)) == (0 if after is ORDERED else trial.size)
+
+
+@operation("full", runs=3)
+@operation("filling", runs=2)
+async def claim_chunks(trial: Trial, runs: int) -> None:
+    @aj.job(JOB, queue=QUEUE, limits=aj.Concurrency(1, by="tenant"), chunk=aj.Chunk(3, wait=60))
+    async def handler(items: list[Customer]) -> None: ...
+
+    await set_limits(trial.store)
+    trial.store.limits.partitions = Partitions({JOB: get_definition(handler)}, {})
+    await accepted(trial.store, *per_customer(trial, runs))
+    claims = await measure_claim(trial)
+    assert [len(claim.followers) for claim in claims] == ([2] * trial.size if runs == 3 else [])
+
+
+@operation()
+async def claim_after_upcast(trial: Trial) -> None:
+    @aj.job(JOB, queue=QUEUE, limits=CONCURRENCY, version=2, upcast=lambda _payload, _version: {"customer_id": -1})
+    async def handler(customer_id: int) -> None: ...
+
+    store = await set_limits(trial.store, CONCURRENCY)
+    await accepted(store, *per_customer(trial))
+    claims = await claim_runs(store)
+    context = store._context
+    context.jobs.definitions = {JOB: get_definition(handler)}
+    context.partitions = Partitions(context.jobs.definitions, {})
+    with trial.measure():
+        await UpcastKeys(context).update_running()
+    assert (await store.runs.get(claims[-1].run_id)).limits == ("customer_id=-1",)
+
+
+@operation("breakers", limit=BREAKER)
+@operation("held keys", limit=aj.Ordered(by="customer_id", on_dead_letter="hold"))
+async def settle_with(trial: Trial, limit: Any) -> None:
+    store = await set_limits(trial.store, limit)
+    await accepted(store, *per_customer(trial))
+    claims = await claim_runs(store)
+    with trial.measure():
+        await settle(store, *(ending(claim, Outcome.FAILED, permanent=True) for claim in claims))
+    await accepted(store, *per_customer(trial))
+    assert await claim_runs(store) == []
+
+
+@operation()
+async def close_breakers(trial: Trial) -> None:
+    store = await set_limits(trial.store, BREAKER)
+    await accepted(store, *per_customer(trial))
+    await settle(store, *(ending(claim, Outcome.FAILED) for claim in await claim_runs(store)))
+    with trial.measure():
+        await store.limits.set("customer_id", lambda rule: rule, resume=True)
+    assert len(await claim_runs(store)) == trial.size
