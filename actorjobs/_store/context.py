@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -28,6 +28,11 @@ from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import HOLDS, Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    insert_rows,
+    lock_rows,
+)
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -138,6 +143,19 @@ class StoreContext:
         """Return the first row of a query, decrypted, or `None` if there is no row."""
         rows = self.fetch_all(connection, query)
         return rows[0] if rows else None
+
+    def fetch_by_id(
+        self, connection: Connection, query: Any, ids: Iterable[str], *, lock: bool = False, latest: bool = False
+    ) -> dict[str, Row]:
+        """Return the decrypted rows of a query that have these IDs, by ID.
+
+        With `latest`, ignore the snapshot of a caller's transaction, as `lock` does too.
+        """
+        if lock or (latest and self.dialect.needs_locking_reads(connection)):
+            rows = lock_rows(connection, query, ids, shared=not lock)
+        else:
+            rows = fetch_among(connection, query, query.selected_columns.id, ids)
+        return {row["id"]: row if self.cipher.keys is None else self.cipher.decrypt_row(row) for row in rows}
 
     def fetch_runs(
         self, connection: Connection, query: Executable, parameters: Mapping[str, Any] | None = None
@@ -257,13 +275,30 @@ def record_event(
     now: datetime,
     reason: str | None = None,
     principal: str | None = None,
-    **extra: str,
 ) -> None:
     """Record an event that cannot be derived from the runs or their attempts."""
+    record_events(connection, [build_events(rows, event, state, now, reason, principal)])
+
+
+def build_events(
+    rows: Sequence[Row],
+    event: str,
+    state: RunState,
+    now: datetime,
+    reason: str | None = None,
+    principal: str | None = None,
+    **extra: str,
+) -> list[Row]:
+    """Build the rows of an event, for `record_events`."""
     fields = {"reason": reason, "by": principal, **extra}
     detail = {key: sanitize_text(value) for key, value in fields.items() if value is not None}
     entry = {"at": now, "event": event, "state": state.value, "detail": encode(detail) if detail else None}
-    connection.execute(insert(events), [entry | {"run_id": row["id"], "attempt": row["attempt"]} for row in rows])
+    return [entry | {"run_id": row["id"], "attempt": row["attempt"]} for row in rows]
+
+
+def record_events(connection: Connection, groups: Iterable[Sequence[Row]]) -> None:
+    """Record events with different details in one statement."""
+    insert_rows(connection, insert(events), [row for group in groups for row in group])
 
 
 def quarantine(connection: Connection, run_id: str, now: datetime, corruption: str) -> None:

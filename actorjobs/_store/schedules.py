@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import Connection, bindparam, case, delete, func, select, update
+from sqlalchemy import Connection, case, delete, func, select
 
 from actorjobs._codec import decode, encode
 from actorjobs._codec.encryption import check_decrypted
@@ -26,6 +26,9 @@ from actorjobs._store.context import Repository, StoreContext, reads, sanitize_t
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, TickResult, WorkerMetadata
+from actorjobs._store.schema.bulk import (
+    update_rows,
+)
 from actorjobs._store.schema.tables import runs, schedules, workers
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
@@ -161,6 +164,7 @@ class ScheduleStore(Repository):
         existing = {row["name"]: row for row in connection.execute(locked).mappings()} if wanted else {}
         newer = self._newer_digests(connection, existing.values(), digest)
         new: list[dict[str, Any]] = []
+        changed: dict[str, Row] = {}
         dropped: dict[str, int] = {}
         for name, values in sorted(wanted.items()):
             row = existing.get(name)
@@ -183,7 +187,8 @@ class ScheduleStore(Repository):
             if row is None:
                 new.append({"namespace": self._context.namespace, "name": name, **values})
             elif any(row[column] != value for column, value in values.items()):
-                self._change(connection, name, **values)
+                changed[name] = values
+        self._change_each(connection, changed)
         if new:
             connection.execute(self._context.dialect.insert_or_ignore(schedules), new)
         return dropped
@@ -253,7 +258,11 @@ class ScheduleStore(Repository):
         return info
 
     def _change(self, connection: Connection, name: str, **values: Any) -> None:
-        connection.execute(update(schedules).where(self._in_namespace, schedules.c.name == name).values(**values))
+        self._change_each(connection, {name: values})
+
+    def _change_each(self, connection: Connection, values: Mapping[str, Row]) -> None:
+        namespace = self._context.namespace
+        update_rows(connection, schedules, (({"namespace": namespace, "name": name}, values[name]) for name in values))
 
     @reads
     def due(self, connection: Connection) -> DueSchedules:
@@ -326,8 +335,8 @@ class ScheduleStore(Repository):
         new_runs = [run for planned in plans for run in planned.runs]
         outcomes = self._dispatches.accept_each(connection, new_runs) if new_runs else []
         results = {run.id: _accept_existing(result) for run, result in zip(new_runs, outcomes, strict=True)}
-        updates = [_advance_values(planned, results, now) for planned in plans]
-        connection.execute(update(schedules).where(self._in_namespace, schedules.c.name == bindparam("of")), updates)
+        updates = {planned.row["name"]: _advance_values(planned, results, now) for planned in plans}
+        self._change_each(connection, updates)
         accepted = [(run, result) for run in new_runs if isinstance(result := results[run.id], Accepted)]
         previous_errors = {planned.row["name"]: planned.row["last_error"] for planned in plans}
         missed = {planned.row["name"]: count for planned in plans if (count := _count_missed(planned, results))}
@@ -338,9 +347,9 @@ class ScheduleStore(Repository):
             missed=missed,
             templates={row["name"]: _read_envelope(row) for row in rows if row["name"] in missed},
             errors={
-                new["of"]: new["last_error"]
-                for new in updates
-                if new["last_error"] not in (None, previous_errors[new["of"]])
+                name: new["last_error"]
+                for name, new in updates.items()
+                if new["last_error"] not in (None, previous_errors[name])
             },
         )
 
@@ -420,12 +429,12 @@ def _count_missed(planned: _PlannedSchedule, results: Mapping[str, Accepted | Ex
 def _advance_values(
     planned: _PlannedSchedule, results_by_id: Mapping[str, Accepted | Exception], now: datetime
 ) -> dict[str, Any]:
-    """Return a schedule's new column values, with its name under the key `of`."""
+    """Return a schedule's new column values."""
     results = [results_by_id[run.id] for run in planned.runs]
     current = {name: planned.row[name] for name in ("next_at", "last_tick_at", "last_run", "missed")}
     error = next((_format_error(result) for result in results if isinstance(result, Exception)), planned.last_error)
     if planned.plan is None or error is not None:
-        return current | {"of": planned.row["name"], "due_at": now + ERROR_DELAY, "last_error": error}
+        return current | {"due_at": now + ERROR_DELAY, "last_error": error}
     next_at = planned.plan.next_at
     advanced: dict[str, Any] = {
         "next_at": next_at,
@@ -434,11 +443,7 @@ def _advance_values(
     }
     if results and isinstance(last := results[-1], Accepted):
         advanced |= {"last_tick_at": planned.plan.runs[-1], "last_run": last.run_id}
-    return (
-        current
-        | {"of": planned.row["name"], "missed": current["missed"] + _count_missed(planned, results_by_id)}
-        | advanced
-    )
+    return current | {"missed": current["missed"] + _count_missed(planned, results_by_id)} | advanced
 
 
 def _format_error(error: Exception) -> str:

@@ -8,11 +8,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Table, and_, literal, or_, select, update
+from sqlalchemy import Connection, Table, and_, literal, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, parse_key_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schedules import scheduled_job_name
+from actorjobs._store.schema.bulk import (
+    update_rows,
+)
 from actorjobs._store.schema.tables import metadata, runs
 from actorjobs._store.sql.cipher import COLUMNS, CORRUPT
 from actorjobs._store.workflows.batches import callback_jobs
@@ -151,10 +154,12 @@ def _write(table: Table, changes: Sequence[_Change], connection: Connection) -> 
         change.key: and_(*(column == value for column, value in zip(key, change.key, strict=True)))
         for change in changes
     }
-    locking = select(*key).where(or_(*rows.values())).with_for_update(skip_locked=True)
-    locked = {tuple(row) for row in connection.execute(locking)}
-    return sum(
-        connection.execute(update(table).where(rows[row], table.c[column] == old).values({column: new})).rowcount
-        for row, column, old, new in changes
-        if row in locked
+    columns = table.c[*sorted({change.column for change in changes})]
+    locking = select(*key, *columns).where(or_(*rows.values())).with_for_update(skip_locked=True)
+    locked = {tuple(row[column] for column in key): row for row in connection.execute(locking).mappings()}
+    valid = [change for change in changes if change.key in locked and locked[change.key][change.column] == change.old]
+    names = [column.name for column in key]
+    update_rows(
+        connection, table, ((dict(zip(names, row, strict=True)), {column: new}) for row, column, _, new in valid)
     )
+    return len(valid)

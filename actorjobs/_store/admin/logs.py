@@ -6,13 +6,17 @@ from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, select
 
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
 from actorjobs._model.claims import Settlement
 from actorjobs._model.logs import LogLine
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.tables import attempts
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    update_rows,
+)
+from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
 
 MAX_LOGGED_ATTEMPTS: Final = 20
@@ -58,10 +62,9 @@ class LogLimitHook:
         return [item for item in settlements if item.log is not None and item.claim.attempt > MAX_LOGGED_ATTEMPTS]
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
-        for settlement in settled:
-            of_run = attempts.c.run_id == settlement.claim.run_id
-            logged = select(attempts.c.number).where(of_run, attempts.c.log.is_not(None))
-            newest = logged.order_by(attempts.c.number.desc()).limit(MAX_LOGGED_ATTEMPTS + 1)
-            for number in connection.execute(newest).scalars().all()[MAX_LOGGED_ATTEMPTS:]:
-                connection.execute(update(attempts).where(of_run, attempts.c.number == number).values(log=None))
+        logged = select(attempts.c.number).where(attempts.c.run_id == runs.c.id, attempts.c.log.is_not(None))
+        excess = logged.order_by(attempts.c.number.desc()).offset(MAX_LOGGED_ATTEMPTS).limit(1)
+        query = select(runs.c.id.label("run_id"), excess.label("number"))
+        rows = fetch_among(connection, query, runs.c.id, (settlement.claim.run_id for settlement in settled))
+        update_rows(connection, attempts, ((row, {"log": None}) for row in rows if row["number"] is not None))
         return ()

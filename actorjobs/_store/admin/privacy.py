@@ -7,17 +7,24 @@ encrypted, so all rows are read page by page and matched in Python.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, Literal, TypeAlias
 
 import orjson
-from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select, update
+from sqlalchemy import Column, ColumnElement, Connection, Table, select
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
+from actorjobs._store.schema.bulk import (
+    Change,
+    delete_rows,
+    update_rows,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     NO_RECIPIENT,
@@ -43,6 +50,7 @@ from actorjobs._store.workflows.streams import read_segment
 from actorjobs.errors import ActorJobsError
 
 PAGE_SIZE = 200
+STREAMS_PER_QUERY = 20
 ERASED: Final = "[erased]"
 
 Kind: TypeAlias = Literal[
@@ -265,18 +273,18 @@ class PrivacyStore(Repository):
                 related_texts[row[run_id.name]] += self._extract_texts(
                     row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
                 )
-        for row in rows:
-            if row.get("has_stream"):
-                related_texts[row["id"]] += [
-                    ("streams.value", text) for text in self._read_stream(connection, row["id"])
-                ]
+        streamed = [row["id"] for row in rows if row.get("has_stream")]
+        for start in range(0, len(streamed), STREAMS_PER_QUERY):
+            query = select(streams).where(among(streams.c.run_id, streamed[start : start + STREAMS_PER_QUERY]))
+            segments = self._context.fetch_all(connection, query.order_by(*streams.primary_key))
+            for owner_id, group in groupby(segments, itemgetter("run_id")):
+                related_texts[owner_id] += [("streams.value", text) for text in self._read_stream(group)]
         return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
 
-    def _read_stream(self, connection: Connection, run_id: str) -> Iterator[str]:
+    def _read_stream(self, rows: Iterable[Row]) -> Iterator[str]:
         """Yield a stream's values, including retracted ones, both as written and concatenated."""
         entries: list[StreamEntry] = []
-        query = select(streams).where(streams.c.run_id == run_id).order_by(*streams.primary_key)
-        for row in self._context.fetch_all(connection, query):
+        for row in rows:
             segment = read_segment(row)
             if isinstance(segment, Exception):
                 yield from (text for _, text in self._extract_texts(row, ["value"]))
@@ -301,33 +309,43 @@ class PrivacyStore(Repository):
     @reads
     def texts(self, connection: Connection, location: DataLocation) -> Texts:
         """Return the texts of a record, or nothing if it has been deleted."""
-        return [
-            pair for _, texts in self._read(connection, location.kind, _location_condition(location)) for pair in texts
-        ]
+        is_record = SEARCHED_COLUMNS[location.kind][0] == _parse_id(location)
+        return [pair for _, texts in self._read(connection, location.kind, is_record) for pair in texts]
 
     @writes
     def erase(self, connection: Connection, search: Search, locations: Sequence[DataLocation]) -> None:
         """Remove the subject from records other than runs and audit entries."""
-        for location in locations:
-            table = SEARCHED_COLUMNS[location.kind][0].table
-            conditions = table.c.namespace == self._context.namespace, _location_condition(location)
-            for _, texts in self._read(connection, location.kind, _location_condition(location), lock=True):
-                columns = search.columns_in(texts)
-                if location.kind in ("operation", "message") or (
-                    location.kind != "batch" and {"name", "envelope"}.intersection(columns)
-                ):
-                    connection.execute(delete(table).where(*conditions))
-                    continue
-                # Include the ID, because a batch's tenant, name and key must be unique
-                # together.
-                replacement = f"{ERASED} {location.id}" if location.kind == "batch" else ERASED
-                values = {name: replacement for name in columns if name not in _CALLBACK_COLUMNS}
-                for name, text in texts:
-                    if name in _CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
-                        calls = orjson.dumps(remaining).decode()
-                        values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), location.id, calls)
-                if values:
-                    connection.execute(update(table).where(*conditions).values(values))
+        for kind, (key, _) in SEARCHED_COLUMNS.items():
+            ids = [_parse_id(location) for location in locations if location.kind == kind]
+            deleted: list[Row] = []
+            changes: list[Change] = []
+            pages = (ids[start : start + PAGE_SIZE] for start in range(0, len(ids), PAGE_SIZE))
+            for row, texts in (
+                item for page in pages for item in self._read(connection, kind, key.in_(page), lock=True)
+            ):
+                identity = {"namespace": self._context.namespace, key.name: row[key.name]}
+                match = {column.name: identity[column.name] for column in key.table.primary_key}
+                values = self._build_erasure(search, kind, row[key.name], texts)
+                if values is None:
+                    deleted.append(match)
+                else:
+                    changes.append((match, values))
+            delete_rows(connection, key.table, deleted)
+            update_rows(connection, key.table, changes)
+
+    def _build_erasure(self, search: Search, kind: Kind, record_id: str, texts: Texts) -> Row | None:
+        """Return the values that remove the subject from a record, or `None` to delete it."""
+        columns = search.columns_in(texts)
+        if kind in ("operation", "message") or (kind != "batch" and {"name", "envelope"}.intersection(columns)):
+            return None
+        # Include the ID, because a batch's tenant, name and key must be unique together.
+        replacement = f"{ERASED} {record_id}" if kind == "batch" else ERASED
+        values = {name: replacement for name in columns if name not in _CALLBACK_COLUMNS}
+        for name, text in texts:
+            if name in _CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
+                calls = orjson.dumps(remaining).decode()
+                values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), record_id, calls)
+        return values
 
     async def erase_in_audit_log(self, locations: Collection[DataLocation]) -> str | None:
         """Remove the subject from audit entries.
@@ -336,17 +354,9 @@ class PrivacyStore(Repository):
             An error message if the log is append-only for this database user, or `None`
             on success.
         """
-
-        def work(connection: Connection) -> None:
-            for location in locations:
-                connection.execute(
-                    update(audit_log)
-                    .where(_location_condition(location))
-                    .values(dict.fromkeys(location.found_in, ERASED))
-                )
-
+        changes = [({"id": _parse_id(location)}, dict.fromkeys(location.found_in, ERASED)) for location in locations]
         try:
-            await self._context.database.write(work)
+            await self._context.database.write(lambda connection: update_rows(connection, audit_log, changes))
         except ActorJobsError as error:
             return (
                 "The audit log still identifies the data subject. "
@@ -359,10 +369,8 @@ class PrivacyStore(Repository):
         return await self._context.database.wipe(erased=erased)
 
 
-def _location_condition(location: DataLocation) -> ColumnElement[bool]:
-    return SEARCHED_COLUMNS[location.kind][0] == (
-        int(location.id) if location.kind in ("operation", "audit entry") else location.id
-    )
+def _parse_id(location: DataLocation) -> int | str:
+    return int(location.id) if location.kind in ("operation", "audit entry") else location.id
 
 
 def _get_tenant(row: Row, texts: Texts) -> object:

@@ -68,7 +68,7 @@ from actorjobs._store.workflows.rewind import (
 from actorjobs._store.workflows.streams import rewind_stream
 from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs._store.workflows.uniqueness import reinstate_superseded, reopen_superseded
-from actorjobs._store.workflows.waits import find_deadlock
+from actorjobs._store.workflows.waits import find_deadlocks
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
 COUNT_PAGE_SIZE = 1000
@@ -137,7 +137,8 @@ class RunStore(Repository):
         row = self._context.fetch_run_row(connection, envelope.id)
         [run] = self._context.load_runs(connection, [row])
         holder = {**row, "fingerprint": row["fingerprint"] or fingerprint(row_to_envelope(row))}
-        return run, is_repeated(self._context, connection, holder, (envelope, {"fingerprint": fingerprint(envelope)}))
+        new = envelope, {"fingerprint": fingerprint(envelope)}
+        return run, is_repeated(self._context, holder, new, lambda: {run.id: row})
 
     @reads
     def dispatched_by(self, connection: Connection, run_id: str) -> str | None:
@@ -204,7 +205,7 @@ class RunStore(Repository):
     def find_deadlock(self, connection: Connection, waiter_id: str, run_id: str) -> str | None:
         """Return the reason why a running run could never finish waiting for a run, if any."""
         waiter = connection.execute(select(runs.c.order_key).where(runs.c.id == waiter_id, as_indexed(RUNNING_SQL)))
-        return find_deadlock(self._context, connection, waiter.scalar(), [run_id])
+        return find_deadlocks(self._context, connection, {run_id: (waiter.scalar(), [run_id])}).get(run_id)
 
     @reads
     def count_ahead(self, connection: Connection, run: Run, limit: int) -> int:
@@ -429,11 +430,13 @@ class RunStore(Repository):
         refused = check_retries(self._context, connection, [row["id"] for row in rows])
         rows = [row for row in rows if row["id"] not in refused]
         rejected = changes.reopen(self._context, connection, rows, self._context.now(connection), reason, by)
-        for row in rows:
-            if row["id"] in rejected and row["batch"] is not None and row["replayed_as"] is None:
-                duplicate_id = rejected[row["id"]].run_id
-                if duplicate_id not in ("", row["id"]):
-                    transfer_relations(self._context, connection, row, {"id": duplicate_id})
+        members = [
+            row for row in rows if row["id"] in rejected and row["batch"] is not None and row["replayed_as"] is None
+        ]
+        duplicates = [(row, rejected[row["id"]].run_id) for row in members]
+        transfer_relations(
+            self._context, connection, [(row, other) for row, other in duplicates if other not in ("", row["id"])]
+        )
         reopened = [row for row in rows if row["id"] not in rejected]
         keep_cancellations(connection, reopened)
         reopen_journals(connection, [row["id"] for row in reopened])

@@ -7,7 +7,7 @@ nothing, the general path runs, so only the general path resolves conflicts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
 
@@ -86,7 +86,10 @@ class Dispatches:
         """Insert envelopes whose only possible conflict is a repeat of their run ID."""
         rows = envelopes_to_rows(envelopes)
         new = [(envelope, row) for envelope, row in zip(envelopes, rows, strict=True) if not isinstance(row, Exception)]
-        inserted = iter(self._context.add_runs(connection, self._context.namespace, new) if new else ())
+        added = self._context.add_runs(connection, self._context.namespace, new) if new else []
+        repeated = [] if all(added) else [row["id"] for (_, row), is_new in zip(new, added, strict=True) if not is_new]
+        existing = find_inserted(self._context, connection, repeated, latest=True) if repeated else {}
+        inserted = iter(added)
         results: list[Accepted | Exception] = []
         for row in rows:
             if isinstance(row, Exception):
@@ -94,9 +97,7 @@ class Dispatches:
             elif next(inserted):
                 results.append(Accepted(run_id=row["id"], existing=False))
             else:
-                results.append(
-                    already_inserted(self._context, connection, row["id"]) or StoreUnavailable(CONFLICT_VANISHED)
-                )
+                results.append(existing.get(row["id"]) or StoreUnavailable(CONFLICT_VANISHED))
         return results
 
     async def _retry_individually(self, envelope: Envelope) -> Accepted | Exception:
@@ -178,12 +179,14 @@ class Dispatches:
         return [result for result in results if isinstance(result, Accepted)]
 
 
-def already_inserted(context: StoreContext, connection: Connection, run_id: str) -> Accepted | Exception | None:
-    """Return the dispatch result for an existing run ID, or `None` if it is unused."""
-    query = select(runs.c.namespace).where(runs.c.id == run_id)
-    namespace = connection.execute(context.dialect.read_latest(query)).scalar()
-    if namespace is None:
-        return None
-    if namespace != context.namespace:
-        return InvalidOption(f"Run ID {run_id} is already in use in another namespace.")
-    return Accepted(run_id=run_id, existing=True)
+def find_inserted(
+    context: StoreContext, connection: Connection, run_ids: Iterable[str], *, latest: bool
+) -> dict[str, Accepted | Exception]:
+    """Return the dispatch result for each of these run IDs that is in use."""
+    rows = context.fetch_by_id(connection, select(runs.c.id, runs.c.namespace), run_ids, latest=latest)
+    return {
+        run_id: Accepted(run_id=run_id, existing=True)
+        if row["namespace"] == context.namespace
+        else InvalidOption(f"Run ID {run_id} is already in use in another namespace.")
+        for run_id, row in rows.items()
+    }

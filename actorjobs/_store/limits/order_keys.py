@@ -14,6 +14,9 @@ from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+)
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.sql.dialect import NewKeys
@@ -69,13 +72,13 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
             if ordered:
                 self._assign(connection, ordered, "")
 
-    def find_sharing(self, connection: Connection, key: str, run_ids: Collection[str]) -> set[str]:
-        """Return the waiting runs that have an order key, or will get it when they are due."""
-        query = select(runs.c.id, runs.c.order_key).where(among(runs.c.id, run_ids), runs.c.finished_at.is_(None))
-        rows = connection.execute(query).all()
-        unassigned = [row.id for row in rows if row.order_key is None]
+    def find_keys(self, connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+        """Return the order key that each unfinished run has, or will get when it is due."""
+        query = select(runs.c.id, runs.c.order_key).where(runs.c.finished_at.is_(None))
+        keys = {row["id"]: row["order_key"] for row in fetch_among(connection, query, runs.c.id, run_ids)}
+        unassigned = [run_id for run_id, key in keys.items() if key is None]
         expected = self._compute_keys(connection, unassigned, "") if unassigned else {}
-        return {row.id for row in rows if row.order_key == key}.union(expected.get(key, ()))
+        return keys | {run_id: key for key, ids in expected.items() for run_id in ids}
 
     async def backfill(self) -> None:
         """Assign keys to the runs that were partitioned or started before `Ordered` applied or changed.

@@ -17,7 +17,10 @@ from sqlalchemy import ColumnElement, Connection, FromClause, case, func, select
 from actorjobs._jobs.partitions import HOLDS
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import BLOCKED_UNTIL, RunState
-from actorjobs._store.context import update_run
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, OrderRank, as_indexed, runs
 from actorjobs._store.sql.rows import Row
@@ -70,15 +73,25 @@ def pin(connection: Connection, rows: Sequence[Row], now: datetime) -> None:
     connection.execute(entered.values(**POSITION, order_rank=rank))
 
 
-def pass_position(connection: Connection, old: Row, new_id: str, now: datetime) -> None:
-    """Give a new run the position of the run that it repeats, and end that run's hold."""
-    query = select(runs.c.order_key, *POSITION.values()).where(runs.c.id == old["id"], _has_entered_order(now))
-    for key, *position in connection.execute(query).all():
-        values = dict(zip(POSITION, position, strict=True))
-        values |= {"order_key": func.coalesce(runs.c.order_key, key), "order_rank": OrderRank.PINNED.value}
-        connection.execute(update(runs).where(runs.c.id == new_id, runs.c.available_at < BLOCKED_UNTIL).values(values))
-    if is_holder(old):
-        update_run(connection, old, order_rank=OrderRank.STARTED.value)
+def pass_positions(connection: Connection, successors: Sequence[tuple[Row, str]], now: datetime) -> None:
+    """Give new runs the positions of the runs that they repeat, and end those runs' holds."""
+    new_ids = {old["id"]: new_id for old, new_id in successors}
+    query = select(runs.c.id, runs.c.order_key)
+    unblocked = fetch_among(connection, query.where(runs.c.available_at < BLOCKED_UNTIL), runs.c.id, new_ids.values())
+    keys = {row["id"]: row["order_key"] for row in unblocked}
+    entered = query.add_columns(*(value.label(name) for name, value in POSITION.items())).where(_has_entered_order(now))
+    values: dict[str, Row] = {
+        old["id"]: {"order_rank": OrderRank.STARTED.value} for old, _ in successors if is_holder(old)
+    }
+    for old in fetch_among(connection, entered, runs.c.id, (old_id for old_id in new_ids if new_ids[old_id] in keys)):
+        new_id = new_ids[old["id"]]
+        key = old["order_key"] if keys[new_id] is None else keys[new_id]
+        values[new_id] = {
+            **{name: old[name] for name in POSITION},
+            "order_key": key,
+            "order_rank": OrderRank.PINNED.value,
+        }
+    update_runs(connection, values)
 
 
 def is_overtaken(connection: Connection, row: Row) -> bool:

@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeAlias
 
 from sqlalchemy import (
     BigInteger,
     Boolean,
     ColumnElement,
+    Connection,
     Dialect,
     FunctionElement,
+    Insert,
     String,
+    Table,
     Text,
     and_,
     any_,
@@ -30,6 +33,9 @@ from sqlalchemy.sql import operators
 from sqlalchemy.types import BINARY, NullType, TypeDecorator, TypeEngine
 
 from actorjobs._model.run import is_run_id
+
+Values: TypeAlias = Mapping[Any, Any]
+"""Values by column name."""
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
@@ -75,7 +81,7 @@ def read_id(value: Any) -> str:
 
 
 class SchemaAdapter:
-    """The column types and catalog queries of one database, with portable defaults.
+    """The column types, catalog queries, and bulk writes of one database, with portable defaults.
 
     Subclasses import SQLAlchemy's dialects inside their methods, because every adapter
     is loaded in every process.
@@ -130,6 +136,31 @@ class SchemaAdapter:
     def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
         """Return the function that converts a string to a parameter of `binary_type`."""
         return to_bytes
+
+    def force_primary_key(self, query: Any, table: Table) -> Any:
+        """Make a query use the primary key, if the database locks the entries that it scans."""
+        return query
+
+    def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
+        connection.execute(statement, rows)
+
+    def write_rows(
+        self,
+        connection: Connection,
+        table: Table,
+        matched: Sequence[str],
+        assigned: Sequence[str],
+        rows: Sequence[Sequence[Any]],
+    ) -> None:
+        """Update the matching rows, or delete them if no column is assigned.
+
+        Each of `rows` has the values of the `matched` columns, then those of the
+        `assigned` columns. PostgreSQL's drivers pipeline an `executemany`.
+        """
+        statement = table.update() if assigned else table.delete()
+        conditions = (table.c[name] == bindparam(f"of_{name}") for name in matched)
+        names = [*(f"of_{name}" for name in matched), *assigned]
+        connection.execute(statement.where(*conditions), [dict(zip(names, row, strict=True)) for row in rows])
 
 
 ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)

@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import Any, TypedDict
+from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 import orjson
 from sqlalchemy import (
     ColumnElement,
     Connection,
-    String,
     Table,
-    bindparam,
     func,
     literal,
     literal_column,
     select,
-    update,
 )
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
+from actorjobs._store.schema.bulk import (
+    update_runs,
+)
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import jobs, runs
 from actorjobs._store.sql.cipher import Cipher
@@ -33,6 +33,17 @@ from actorjobs._store.sql.scan_cursor import scan_cursors
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import get_pacing
+
+KeyColumn: TypeAlias = Literal["idempotency_key", "unique_digest"]
+
+
+class KeyRange(NamedTuple):
+    """An inclusive range of the keys of one tenant and job."""
+
+    tenant: str
+    job: str
+    low: str
+    high: str
 
 
 class NewKeys(TypedDict, total=False):
@@ -78,6 +89,15 @@ class Dialect(ABC):
 
         Set `uniform` if the runs come from one `Envelopes` and so differ only in
         `PER_RUN_COLUMNS`.
+        """
+
+    @abstractmethod
+    def find_by_key(
+        self, connection: Connection, namespace: str, column: KeyColumn, ranges: Collection[KeyRange], *, latest: bool
+    ) -> Collection[str]:
+        """Return the IDs of the runs with a key in any of the ranges, without locking the runs.
+
+        With `latest`, ignore the transaction's snapshot, as `read_latest` does.
         """
 
     def can_insert_one(self, envelope: Envelope) -> bool:
@@ -163,13 +183,11 @@ class Dialect(ABC):
         """
         held = self.running_attempts(connection, [row["run_id"] for row in rows], lock=True)
         owned = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
-        run_id = bindparam("of_run", type_=runs.c.id.type)
-        text = bindparam("text", type_=String)
-        for name in ("progress", "checkpoint"):
-            updates = [{"of_run": row["run_id"], "text": row[name]} for row in owned if row[name] is not None]
-            if updates:
-                values = {name: text, "progress_at": self.now_in_sql()}
-                connection.execute(update(runs).where(runs.c.id == run_id).values(values), updates)
+        if owned:
+            now = self.now(connection)
+            for name in ("progress", "checkpoint"):
+                changed = (row for row in owned if row[name] is not None)
+                update_runs(connection, {row["run_id"]: {name: row[name], "progress_at": now} for row in changed})
         return held
 
     def now(self, connection: Connection) -> datetime:
@@ -225,6 +243,10 @@ class Dialect(ABC):
     def index_hint(self, query: Any, table: Table, index: str) -> Any:
         """Add an index hint to the query, if this database's planner needs one."""
         return query
+
+    def needs_locking_reads(self, connection: Connection) -> bool:
+        """Return `True` if only locking reads are sure to see the latest commits."""
+        return False
 
     def read_latest(self, query: Any) -> Any:
         """Make a query see the latest commits, ignoring its transaction's snapshot."""

@@ -270,4 +270,4 @@ def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime
         return digest
     tick = unique.get("at")
     seconds = tick if isinstance(tick, int | float) else (at - EPOCH).total_seconds()
-    return f"{digest}.{int(seconds // period)}"
+    return f"{digest}.{math.floor(seconds / period)}"  # `//` can round differently than PostgreSQL.

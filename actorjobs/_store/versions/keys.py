@@ -7,12 +7,16 @@ share the lock, because the indexes settle their races. Any other dispatch holds
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import product
-from typing import Any, Final
+from datetime import datetime
+from functools import cache, partial
+from itertools import zip_longest
+from operator import itemgetter
+from typing import Any, Final, TypeAlias, TypeVar, get_args
 
-from sqlalchemy import ColumnElement, Connection, String, bindparam, func, select, update
+from sqlalchemy import Connection, select
 
 from actorjobs._codec import decode
 from actorjobs._jobs.options.unique import HASH_LENGTH, payload_digest, version_prefix, with_optional_fields
@@ -20,29 +24,92 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest, convert_pay
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Envelope, Run, RunState, has_exclusive_key
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.columns import EPOCH, among
+from actorjobs._store.schema.bulk import (
+    lock_rows,
+    update_runs,
+)
+from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.dialect import KeyColumn, KeyRange
 from actorjobs._store.sql.new_rows import NewRun, digest_at, has_same_body_format, is_same_payload
 from actorjobs._store.sql.rows import Row, row_to_run
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
-PAGE_SIZE: Final = 2000
+K = TypeVar("K")
+
+Lookup: TypeAlias = tuple[Envelope, str, str]
+"""An envelope, and an inclusive range of the keys of its job and tenant."""
+
 _CONTENT: Final = slice(len(version_prefix(2)), HASH_LENGTH)
 """The part of a digest that is the same in versions that compare the same values."""
-_SET_HASH = (
-    update(runs)
-    .where(runs.c.id == bindparam("of_run"))
-    .values(unique_digest=bindparam("hash", type_=String).concat(func.substr(runs.c.unique_digest, HASH_LENGTH + 1)))
-)
 
 
-def same_job_and_tenant(context: StoreContext, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
-    """Return the SQL conditions for runs with the envelope's job and tenant."""
-    return (
-        runs.c.namespace == context.namespace,
-        runs.c.tenant == (envelope.tenant or ""),
-        runs.c.job.in_(context.jobs.names(envelope.job)),
-    )
+def get_scope(context: StoreContext, envelope: Envelope) -> tuple[str, str]:
+    """Return a value that is equal for envelopes whose keys can conflict."""
+    return envelope.tenant or "", min(context.jobs.names(envelope.job))
+
+
+def fetch_in_ranges(
+    context: StoreContext,
+    connection: Connection,
+    column: KeyColumn,
+    lookups: Sequence[Lookup],
+    columns: Iterable[str] = (),
+    *,
+    lock: bool = False,
+    latest: bool = False,
+) -> list[list[Row]]:
+    """Return the runs of each lookup in ID order, under all names of the job.
+
+    The rows have `id`, `tenant`, `job`, the key, and `columns`. With `latest`, the
+    snapshot of a caller's transaction is ignored, which takes gap locks on MySQL.
+    """
+    names = cache(context.jobs.names)
+    wanted = [
+        [KeyRange(scope.tenant or "", job, low, high) for job in names(scope.job)] for scope, low, high in lookups
+    ]
+    ranges = {keys for group in wanted for keys in group}
+    ids = context.dialect.find_by_key(connection, context.namespace, column, ranges, latest=latest) if ranges else ()
+    if not ids:
+        return [[] for _ in lookups]
+    query = select(*runs.c[*dict.fromkeys(("id", "tenant", "job", column, *columns))])
+    fetched = context.fetch_by_id(connection, query, ids, lock=lock, latest=latest).values()
+    # A key may have changed between the two queries, so only the fetched value counts.
+    position = itemgetter("tenant", "job", column)
+    rows = sorted((row for row in fetched if row[column] is not None), key=position)
+    positions = list(map(position, rows))
+
+    def find(tenant: str, job: str, low: str, high: str) -> list[Row]:
+        return rows[bisect_left(positions, (tenant, job, low)) : bisect_right(positions, (tenant, job, high))]
+
+    return [sorted((row for keys in group for row in find(*keys)), key=itemgetter("id")) for group in wanted]
+
+
+def fetch_holders(
+    context: StoreContext,
+    connection: Connection,
+    column: KeyColumn,
+    new: Mapping[K, NewRun],
+    columns: Iterable[str] = (),
+    *,
+    lock: bool = False,
+    latest: bool = False,
+) -> dict[K, Row]:
+    """Return the run that now holds the key of each new run, if any. See `fetch_in_ranges`."""
+    keys = _compute_stored_keys(context, connection, column, new)
+    lookups = [(new[index][0], key, key) for index, key in keys.items()]
+    found = fetch_in_ranges(context, connection, column, lookups, columns, lock=lock, latest=latest)
+    return {index: rows[-1] for index, rows in zip(keys, found, strict=True) if rows}
+
+
+def _compute_stored_keys(
+    context: StoreContext, connection: Connection, column: KeyColumn, new: Mapping[K, NewRun]
+) -> dict[K, str]:
+    keys = {index: row[column] for index, (_, row) in new.items() if row[column] is not None}
+    if column == "unique_digest" and any((new[index][0].unique or {}).get("period") for index in keys):
+        now = context.now(connection)
+        return {index: digest_at(digest, new[index][0].unique, now) or "" for index, digest in keys.items()}
+    return keys
 
 
 def prepare_keys(context: StoreContext, connection: Connection, new: Iterable[NewRun]) -> dict[str, RunStateConflict]:
@@ -54,15 +121,15 @@ def prepare_keys(context: StoreContext, connection: Connection, new: Iterable[Ne
     keyed = [run for run in new if has_exclusive_key(run[0])]
     if keyed:
         _lock_jobs(context, connection, [envelope for envelope, _ in keyed])
-    groups: dict[object, list[NewRun]] = {}
+    scopes: dict[object, dict[object, list[NewRun]]] = {}
     for envelope, row in keyed:
         if row["unique_digest"]:
-            groups.setdefault((envelope.job, envelope.tenant, _key_version(context, envelope)), []).append(
-                (envelope, row)
-            )
+            groups = scopes.setdefault(get_scope(context, envelope), {})
+            groups.setdefault((envelope.job, _key_version(context, envelope)), []).append((envelope, row))
     errors: dict[str, RunStateConflict] = {}
-    for group in groups.values():
-        errors |= _align_digests(context, connection, group)
+    # The groups of one scope take turns, because each converts the digests that the next one reads.
+    for turn in zip_longest(*(groups.values() for groups in scopes.values())):
+        errors |= _align_digests(context, connection, [group for group in turn if group])
     return errors
 
 
@@ -87,8 +154,22 @@ def _lock_jobs(context: StoreContext, connection: Connection, envelopes: Sequenc
         context.dialect.lock_job(connection, context.namespace, name, shared=shared)
 
 
-def _align_digests(context: StoreContext, connection: Connection, new: Sequence[NewRun]) -> dict[str, RunStateConflict]:
-    """Align the digests of new runs with one job, tenant, and version."""
+def _align_digests(
+    context: StoreContext, connection: Connection, groups: Sequence[Sequence[NewRun]]
+) -> dict[str, RunStateConflict]:
+    """Align the digests of groups of new runs, each with one job, tenant, and version."""
+    now = cache(partial(context.now, connection))
+    lookups = [lookup for group in groups for lookup in _recompute_digests(context, group, now)]
+    unreadable = _convert_digests(context, connection, _fetch_outdated(context, connection, lookups, now))
+    errors: dict[str, RunStateConflict] = {}
+    for group in groups:
+        if holders := unreadable.get(get_scope(context, group[0][0])):
+            errors |= _match_unreadable(context, group, holders)
+    return errors
+
+
+def _recompute_digests(context: StoreContext, new: Sequence[NewRun], now: Callable[[], datetime]) -> list[Lookup]:
+    """Give a group this code's digests, and return the ranges of other releases' digests."""
     first = new[0][0]
     job = context.jobs.definitions.get(first.job)
     legacy: list[str] = []  # Before schema 0003, digests included the fields that had their defaults.
@@ -100,14 +181,21 @@ def _align_digests(context: StoreContext, connection: Connection, new: Sequence[
             continue
         complete = payload_digest({**config, "optional": None}, *arguments)
         if not row["unique_digest"].startswith(complete):
-            legacy.append(digest_at(complete, config, context.now(connection) if config.get("period") else EPOCH) or "")
-    holders = _fetch_holders(context, connection, first, "unique_digest", legacy)
-    holders += _fetch_other_versions(context, connection, first)
-    unreadable = _convert_digests(context, connection, first, holders) if holders else []
+            legacy.append(digest_at(complete, config, now() if config.get("period") else EPOCH) or "")
+    prefix = version_prefix(_key_version(context, first))
+    others = [(first, "0", prefix), (first, f"{prefix}z", "~")] if prefix else [(first, "v", "~")]
+    return [(first, digest, digest) for digest in legacy] + others
+
+
+def _match_unreadable(
+    context: StoreContext, new: Sequence[NewRun], unreadable: Sequence[Row]
+) -> dict[str, RunStateConflict]:
+    """Give new runs the digests of their unreadable duplicates, and reject the undecidable runs."""
+    first = new[0][0]
     by_content = {holder["unique_digest"][_CONTENT]: holder["unique_digest"] for holder in unreadable}
     obstacle = next((holder for holder in unreadable if not _has_comparable_key(context, first, holder)), None)
     errors: dict[str, RunStateConflict] = {}
-    for envelope, row in new if unreadable else ():
+    for envelope, row in new:
         if digest := by_content.get(row["unique_digest"][_CONTENT]):
             _set_hash(row, digest)
         elif obstacle is not None:
@@ -159,89 +247,91 @@ def _set_hash(row: dict[str, Any], digest: str) -> None:
     row["unique_digest"] = digest[:HASH_LENGTH] + row["unique_digest"][HASH_LENGTH:]
 
 
-def _fetch_holders(
-    context: StoreContext, connection: Connection, scope: Envelope, column: str, values: Sequence[str]
-) -> list[Row]:
-    pages = (values[start : start + PAGE_SIZE] for start in range(0, len(values), PAGE_SIZE))
-    queries = (select(runs).where(*same_job_and_tenant(context, scope), among(runs.c[column], page)) for page in pages)
-    return [row for query in queries for row in context.fetch_all(connection, query)]
-
-
-def _fetch_other_versions(context: StoreContext, connection: Connection, scope: Envelope) -> list[Row]:
-    """Return the runs whose digests have another version, and clear the obsolete digests."""
-    prefix = version_prefix(_key_version(context, scope))
-    digest = runs.c.unique_digest
-    ranges = (digest < prefix, digest > f"{prefix}z") if prefix else (digest > "v",)
-    query = select(runs.c.id, runs.c.state, digest, runs.c.uniqueness_config).where(
-        *same_job_and_tenant(context, scope)
-    )
-    rows = [row for is_other in ranges for row in connection.execute(query.where(is_other))]
-    if not rows:
-        return []
-    now = context.now(connection)
-    obsolete: list[dict[str, str]] = []
-    held: list[str] = []
-    for run_id, state, stored, config in sorted(rows):
-        is_in_period = "." in stored and stored == digest_at(stored.partition(".")[0], decode(config), now)
-        if state == RunState.SUCCEEDED and not is_in_period:
-            obsolete.append({"of_run": run_id})
-        else:
-            held.append(run_id)
-    if obsolete:
-        connection.execute(update(runs).where(runs.c.id == bindparam("of_run")).values(unique_digest=None), obsolete)
-    return [row for row in _fetch_holders(context, connection, scope, "id", held) if row["unique_digest"]]
+def _fetch_outdated(
+    context: StoreContext, connection: Connection, lookups: Sequence[Lookup], now: Callable[[], datetime]
+) -> list[tuple[Envelope, Row]]:
+    """Return the runs whose digests another release computed, and clear the obsolete digests."""
+    obsolete: dict[str, Row] = {}
+    held: dict[str, Envelope] = {}
+    found = fetch_in_ranges(context, connection, "unique_digest", lookups, ("state", "uniqueness_config"))
+    for (scope, low, high), rows in zip(lookups, found, strict=True):
+        for row in rows:
+            digest, _, period = row["unique_digest"].partition(".")
+            is_in_period = period and row["unique_digest"] == digest_at(digest, decode(row["uniqueness_config"]), now())
+            if row["state"] == RunState.SUCCEEDED and low != high and not is_in_period:
+                obsolete[row["id"]] = {"unique_digest": None}
+            else:
+                held[row["id"]] = scope
+    update_runs(connection, obsolete)
+    holders = context.fetch_by_id(connection, select(runs), held)
+    return [(held[run_id], row) for run_id, row in sorted(holders.items()) if row["unique_digest"]]
 
 
 def _convert_digests(
-    context: StoreContext, connection: Connection, scope: Envelope, holders: Sequence[Row]
-) -> list[Row]:
-    """Recompute the digests of runs, and return the holders that this code cannot read."""
-    job = context.jobs.definitions.get(scope.job)
-    version = _key_version(context, scope)
-    unreadable: list[Row] = []
-    run_ids: dict[str, str] = {}
-    for row in holders:
+    context: StoreContext, connection: Connection, holders: Sequence[tuple[Envelope, Row]]
+) -> dict[object, list[Row]]:
+    """Recompute the digests of runs, and return those that this code cannot read, by scope."""
+    unreadable: dict[object, list[Row]] = {}
+    converted: dict[object, tuple[str, Envelope, str]] = {}
+    for scope, row in holders:
+        job = context.jobs.definitions.get(scope.job)
+        version = _key_version(context, scope)
         run = row_to_run(row)
         if run.missing_key or not (run.version <= version if job else max(run.version, 1) == version):
             if run.state not in REOPENABLE:
-                unreadable.append(row)
+                unreadable.setdefault(get_scope(context, scope), []).append(row)
         elif run.corruption is None:
             config = _complete_rule(context, run, decode(row["uniqueness_config"]))
             payload = {**config["defaults"], **run.payload} if config.get("defaults") else run.payload
             with suppress(InvalidOption):  # `ContinueAsNew` may have removed a compared field.
                 digest = compute_unique_digest(job, config, run.version, payload, run.constructor_args)
-                run_ids.setdefault(digest[:HASH_LENGTH] + row["unique_digest"][HASH_LENGTH:], run.id)
-    # An upcast may merge several keys into one, which only one run can hold.
-    for row in _fetch_holders(context, connection, scope, "unique_digest", list(run_ids)):
-        run_ids.pop(row["unique_digest"], None)
-    if run_ids:
-        changes = [{"of_run": run_id, "hash": digest[:HASH_LENGTH]} for digest, run_id in run_ids.items()]
-        connection.execute(_SET_HASH, changes)
+                digest = digest[:HASH_LENGTH] + row["unique_digest"][HASH_LENGTH:]
+                converted.setdefault((get_scope(context, scope), digest), (run.id, scope, digest))
+    if converted:
+        _save_digests(context, connection, list(converted.values()))
     return unreadable
+
+
+def _save_digests(
+    context: StoreContext, connection: Connection, converted: Sequence[tuple[str, Envelope, str]]
+) -> None:
+    # An upcast may merge several keys into one, which only one run can hold.
+    taken = fetch_in_ranges(context, connection, "unique_digest", [(scope, key, key) for _, scope, key in converted])
+    hashes = {run_id: key[:HASH_LENGTH] for (run_id, _, key), rows in zip(converted, taken, strict=True) if not rows}
+    # A claim or a settlement may have changed the rest of a digest.
+    locked = [
+        row for row in lock_rows(connection, select(runs.c.id, runs.c.unique_digest), hashes) if row["unique_digest"]
+    ]
+    update_runs(
+        connection,
+        {row["id"]: {"unique_digest": hashes[row["id"]] + row["unique_digest"][HASH_LENGTH:]} for row in locked},
+    )
 
 
 def find_held_under_aliases(context: StoreContext, connection: Connection, new: Mapping[int, NewRun]) -> set[int]:
     """Return the positions of the runs with a key that is held under another name of their job."""
-    groups: dict[object, list[int]] = {}
-    for index, (envelope, _) in new.items():
-        if has_exclusive_key(envelope) and len(names := context.jobs.names(envelope.job)) > 1:
-            groups.setdefault((min(names), envelope.tenant), []).append(index)
+    renamed = {
+        index: run
+        for index, run in new.items()
+        if has_exclusive_key(run[0]) and len(context.jobs.names(run[0].job)) > 1
+    }
     held: set[int] = set()
-    now = context.now(connection) if groups else EPOCH
-    for indices, column in product(groups.values(), ("idempotency_key", "unique_digest")):
-        keys = {index: new[index][1][column] for index in indices if new[index][1][column]}
-        if column == "unique_digest":
-            keys = {index: digest_at(digest, new[index][0].unique, now) or "" for index, digest in keys.items()}
-        rows = _fetch_holders(context, connection, new[indices[0]][0], column, list(keys.values()))
-        jobs = {row[column]: row["job"] for row in rows}
-        held.update(
-            index for index, key in keys.items() if jobs.setdefault(key, new[index][0].job) != new[index][0].job
-        )
+    for column in get_args(KeyColumn) if renamed else ():
+        holders = fetch_holders(context, connection, column, renamed)
+        jobs: dict[object, str] = {}
+        for index, key in _compute_stored_keys(context, connection, column, renamed).items():
+            envelope = new[index][0]
+            job = holders[index]["job"] if index in holders else envelope.job
+            if jobs.setdefault((get_scope(context, envelope), key), job) != envelope.job:
+                held.add(index)
     return held
 
 
-def is_repeated(context: StoreContext, connection: Connection, holder: Row, new: NewRun) -> bool:
-    """Return `True` if a dispatch has the arguments of the run that holds its key."""
+def is_repeated(context: StoreContext, holder: Row, new: NewRun, load: Callable[[], Mapping[str, Row]]) -> bool:
+    """Return `True` if a dispatch has the arguments of the run that holds its key.
+
+    `load` returns complete rows by ID, and is called only if the fingerprints are inconclusive.
+    """
     envelope, row = new
     fingerprints = holder["fingerprint"] or "", row["fingerprint"]
     is_same = is_same_payload(*fingerprints)
@@ -250,7 +340,7 @@ def is_repeated(context: StoreContext, connection: Connection, holder: Row, new:
         return True
     if has_same_body_format(*fingerprints) and (is_same or has_same_version):
         return is_same  # Published jobs are compared by what was sent.
-    stored = context.fetch_one(connection, context.dialect.read_latest(select(runs).where(runs.c.id == holder["id"])))
+    stored = load().get(holder["id"])
     if stored is not None and stored["generation"] > 1:
         stored = {**stored, "payload": stored["first_payload"], "version": stored["first_version"]}
     if stored is None or stored["payload"] is None:

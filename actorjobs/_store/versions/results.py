@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import orjson
-from sqlalchemy import Connection, bindparam, select, update
+from sqlalchemy import Connection, select, update
 
 from actorjobs._jobs.versions.links import LinkInput
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, RunState
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    update_rows,
+    update_runs,
+)
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.rows import Row
 from actorjobs.errors import PayloadInvalid
-
-_SET_RESULT_VERSION = (
-    update(runs)
-    .where(runs.c.id == bindparam("of_run"), runs.c.attempt == bindparam("of_attempt"))
-    .where(runs.c.state == RunState.SUCCEEDED.value)
-    .values(result_version=bindparam("performed"))
-)
 
 
 class ResultVersionHook:
@@ -40,11 +39,14 @@ class ResultVersionHook:
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
         claims = (settlement.claim for settlement in settled)
-        rows = [
-            {"of_run": claim.run_id, "of_attempt": claim.attempt, "performed": self._jobs[claim.job].version}
+        changes = (
+            (
+                {"id": claim.run_id, "attempt": claim.attempt, "state": RunState.SUCCEEDED.value},
+                {"result_version": self._jobs[claim.job].version},
+            )
             for claim in claims
-        ]
-        connection.execute(_SET_RESULT_VERSION, rows)
+        )
+        update_rows(connection, runs, changes)
         return ()
 
 
@@ -54,23 +56,28 @@ def find_source_versions(
     """Return the version of the previous job that each new link expects, by run ID."""
     dispatched = {envelope.id: envelope.version for envelope, _ in accepted}
     versions: dict[str, int | None] = {}
+    replayed: dict[str, str] = {}
     for envelope, result in accepted:
         source = next((after.id for after in envelope.after if after.input_fields is not None), None)
         if source in dispatched:
             versions[result.run_id] = dispatched[source]
         elif source is not None and envelope.replay_of is not None:
-            is_original = dependencies.c.dependent_id == envelope.replay_of, dependencies.c.input_fields.is_not(None)
-            versions[result.run_id] = connection.scalar(select(dependencies.c.source_version).where(*is_original))
-    return versions
+            replayed[result.run_id] = envelope.replay_of
+    query = select(dependencies).where(dependencies.c.input_fields.is_not(None))
+    rows = fetch_among(connection, query, dependencies.c.dependent_id, replayed.values())
+    expected = {row["dependent_id"]: row["source_version"] for row in rows}
+    return versions | {run_id: expected.get(old_id) for run_id, old_id in replayed.items()}
 
 
-def complete_link(context: StoreContext, connection: Connection, row: Row) -> tuple[str, int] | None:
+def complete_link(context: StoreContext, row: Row) -> tuple[str, int] | None:
     """Return a link's complete payload and its version, or `None` if that takes newer code.
+
+    The histories of both jobs must be loaded.
 
     Raises:
         PayloadInvalid: The payload cannot be converted to a single version.
     """
-    link = LinkInput(row["payload"], row["version"], _list_input_fields(context, connection, row), row["result"])
+    link = LinkInput(row["payload"], row["version"], _list_input_fields(context, row), row["result"])
     job = context.jobs.definitions.get(row["job"])
     returned = row["result_version"] or row["upstream_version"]
     expected = row["source_version"] or row["upstream_version"]
@@ -80,7 +87,6 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
         if context.jobs.get(row["upstream_job"]).version <= returned and link.is_ambiguous(job):
             raise PayloadInvalid("that job has kept its version, so its result may or may not need this job's upcast")
         return link.merge_by_shape(job)
-    context.jobs.load(connection, [row["job"], row["upstream_job"]])
     history = context.jobs.get(row["job"])
     source = context.jobs.get(row["upstream_job"])
     newest = max(_find_deployed_version(context, row, max(returned, expected)), link.version)
@@ -96,7 +102,7 @@ def complete_link(context: StoreContext, connection: Connection, row: Row) -> tu
     raise PayloadInvalid(f"the chain was dispatched for version {expected} of that job, but version {returned} ran")
 
 
-def _list_input_fields(context: StoreContext, connection: Connection, row: Row) -> Sequence[str] | str:
+def _list_input_fields(context: StoreContext, row: Row) -> Sequence[str] | str:
     """Return a link's `input_fields`, with any that its version has gained since the dispatch."""
     fields: list[str] | str = orjson.loads(row["input_fields"])
     if isinstance(fields, str) or not fields or not (row["result"] or "").startswith("{"):
@@ -104,7 +110,6 @@ def _list_input_fields(context: StoreContext, connection: Connection, row: Row) 
     unused = [name for name in orjson.loads(row["result"]) if name not in fields]
     if not unused:
         return fields
-    context.jobs.load(connection, [row["job"]])
     accepted = set(context.jobs.get(row["job"]).optional_in(row["version"]))
     job = context.jobs.definitions.get(row["job"])
     if job is not None and job.version == row["version"]:
@@ -129,9 +134,10 @@ def _find_deployed_version(context: StoreContext, row: Row, source_version: int)
     return job.version if is_rolled_back else history.version
 
 
-def set_link_version(connection: Connection, run_id: str, version: int) -> None:
-    """Change the version of a link's payload, but not the version that the next link expects."""
-    stored = connection.scalar(select(runs.c.version).where(runs.c.id == run_id))
-    follows = dependencies.c.depends_on_id == run_id, dependencies.c.source_version.is_(None)
-    connection.execute(update(dependencies).where(*follows).values(source_version=stored))
-    connection.execute(update(runs).where(runs.c.id == run_id).values(version=version))
+def set_link_versions(connection: Connection, versions: Mapping[str, int]) -> None:
+    """Change the versions of links' payloads, but not the versions that the next links expect."""
+    if versions:
+        stored = select(runs.c.version).where(runs.c.id == dependencies.c.depends_on_id).scalar_subquery()
+        follows = among(dependencies.c.depends_on_id, versions), dependencies.c.source_version.is_(None)
+        connection.execute(update(dependencies).where(*follows).values(source_version=stored))
+        update_runs(connection, {run_id: {"version": version} for run_id, version in versions.items()})

@@ -6,7 +6,7 @@ means the same as one from an earlier attempt takes over that dispatch's keys.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -19,8 +19,8 @@ from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import Row, row_to_run
-from actorjobs._store.versions.keys import incomparable_error, same_job_and_tenant
+from actorjobs._store.sql.rows import RUN_COLUMNS, Row, row_to_run
+from actorjobs._store.versions.keys import Lookup, fetch_in_ranges, incomparable_error
 from actorjobs.errors import PayloadInvalid, RunStateConflict
 
 MAX_CACHED_STEPS: Final = 32
@@ -101,17 +101,10 @@ class StepKeys:
             An error by run ID for each dispatch that may repeat a run of a newer version.
         """
         errors: dict[str, RunStateConflict] = {}
-        parents: dict[str | None, Row | None] = {}
-        for index, (envelope, row) in new.items():
-            if not has_content_key(envelope):
-                continue
-            if envelope.parent not in parents:
-                parents[envelope.parent] = _fetch_parent(connection, envelope.parent)
-            parent = parents[envelope.parent]
-            if parent is None or (parent["attempt"] == 1 and parent["replay_of"] is None):
-                continue
+        generated = {index: envelope for index, (envelope, _) in new.items() if has_content_key(envelope)}
+        for index, children in self._load(connection, generated).items() if generated else ():
+            envelope, row = new[index]
             key = _parse_key(envelope.idempotency_key)
-            children = self._load(connection, parent, envelope, key.step)
             if child := children.find(envelope, key):
                 # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
                 run_key = ":".join(child.key._replace(owner=key.owner))
@@ -121,34 +114,50 @@ class StepKeys:
                 errors[envelope.id] = incomparable_error(envelope, children.newer.id, children.newer.version)
         return errors
 
-    def _load(self, connection: Connection, parent: Row, envelope: Envelope, step: str) -> _Children:
-        cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
-        children = self._cache.get(cache_key)
-        if children is None:
-            children = _Children(self._context.jobs.definitions.get(envelope.job))
-            for owner in _iter_replayed(connection, parent):
-                is_of_step = (
-                    runs.c.parent == owner,
-                    runs.c.idempotency_key.startswith(f"{GENERATED_KEY}{owner}:{step}:"),
-                )
-                query = select(runs).where(*is_of_step, *same_job_and_tenant(self._context, envelope))
-                for row in self._context.fetch_all(connection, query):
+    def _load(self, connection: Connection, envelopes: Mapping[int, Envelope]) -> dict[int, _Children]:
+        """Return the earlier dispatches of each envelope's step, unless its run is in its first attempt."""
+        parents = self._fetch_parents(connection, {envelope.parent or "" for envelope in envelopes.values()})
+        loaded: dict[object, _Children] = {}
+        missing: list[tuple[_Children, str, Lookup]] = []
+        found: dict[int, _Children] = {}
+        for index, envelope in envelopes.items():
+            parent = parents.get(envelope.parent or "")
+            if parent is None or (parent["attempt"] == 1 and parent["replay_of"] is None):
+                continue
+            step = _parse_key(envelope.idempotency_key).step
+            cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
+            children = self._cache.get(cache_key) or loaded.get(cache_key)
+            if children is None:
+                children = loaded[cache_key] = _Children(self._context.jobs.definitions.get(envelope.job))
+                for owner in _iter_replayed(parents, parent):
+                    prefix = f"{GENERATED_KEY}{owner}:{step}:"
+                    missing.append((children, owner, (envelope, prefix, f"{prefix}~")))
+            found[index] = children
+        fetched = fetch_in_ranges(
+            self._context, connection, "idempotency_key", [item[2] for item in missing], RUN_COLUMNS
+        )
+        for (children, owner, _), rows in zip(missing, fetched, strict=True):
+            for row in rows:
+                if row["parent"] == owner:
                     children.add(row)
-            if len(self._cache) >= MAX_CACHED_STEPS:
-                self._cache.clear()
-            self._cache[cache_key] = children
-        return children
+        if loaded and len(self._cache) >= MAX_CACHED_STEPS:
+            self._cache.clear()
+        self._cache |= loaded
+        return found
+
+    def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, Row]:
+        """Fetch these runs, the runs that they replay, and so on."""
+        parents: dict[str, Row] = {}
+        while rows := self._context.fetch_by_id(connection, select(*runs.c["id", "attempt", "replay_of"]), run_ids):
+            parents |= rows
+            run_ids = {row["replay_of"] for row in rows.values() if row["replay_of"]}.difference(parents)
+        return parents
 
 
-def _fetch_parent(connection: Connection, run_id: str | None) -> Row | None:
-    query = select(runs.c.id, runs.c.attempt, runs.c.replay_of).where(runs.c.id == run_id)
-    return connection.execute(query).mappings().first() if run_id else None
-
-
-def _iter_replayed(connection: Connection, run: Row | None) -> Iterator[str]:
+def _iter_replayed(parents: Mapping[str, Row], run: Row | None) -> Iterator[str]:
     """Yield the ID of a run, of the run that it replays, and so on."""
     seen: set[str] = set()
     while run is not None and run["id"] not in seen:
         seen.add(run["id"])
         yield run["id"]
-        run = _fetch_parent(connection, run["replay_of"])
+        run = parents.get(run["replay_of"])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache, partial
 from operator import attrgetter, itemgetter
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from sqlalchemy import Connection, select, update
 
@@ -15,14 +17,23 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, has_exclusive_key
-from actorjobs._store.context import StoreContext, record_event, update_run
-from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, already_inserted
+from actorjobs._store.context import StoreContext, build_events, record_events
+from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
+from actorjobs._store.schema.bulk import (
+    lock_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.versions.keys import find_held_under_aliases, is_repeated, prepare_keys, same_job_and_tenant
+from actorjobs._store.versions.keys import (
+    fetch_holders,
+    find_held_under_aliases,
+    is_repeated,
+    prepare_keys,
+)
 from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.new_dependencies import (
@@ -31,12 +42,11 @@ from actorjobs._store.workflows.new_dependencies import (
     has_dependencies,
     record_dependencies,
 )
-from actorjobs._store.workflows.rewind import ReplayRefused, copy_journal, plan_replay
-from actorjobs._store.workflows.successors import find_current_holder, take_over
+from actorjobs._store.workflows.rewind import ReplayRefused, Succession, copy_journal, plan_replays
+from actorjobs._store.workflows.successors import find_current_holders, take_over
 from actorjobs._store.workflows.uniqueness import (
-    find_duplicate,
-    is_replaceable,
-    is_unique_while_queued,
+    find_replaceable,
+    lock_duplicates,
     lock_started_duplicates,
     replace,
     supersede,
@@ -49,7 +59,10 @@ MAX_INSERT_ATTEMPTS = 10
 """The maximum number of insert attempts if the conflicting run keeps disappearing."""
 Successors: TypeAlias = list[tuple[str, str]]
 """Pairs of a finished run's ID and the ID of the new run that does its work."""
+Outcomes: TypeAlias = dict[int, Accepted | Exception]
+"""The results of envelopes, by position."""
 
+_HOLDER_COLUMNS = ("state", "attempt", "version", "first_version", "fingerprint", "key_expires_at")
 _REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch", "dispatched_by")
 """The fields through which a dispatch can affect more than its own row."""
 
@@ -57,9 +70,8 @@ _REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "bat
 def _equivalence_key(new: NewRun) -> object:
     """Return a key that is equal for dispatches that resolve to the same run.
 
-    Dispatches with equal keys share one lookup, which shortens the time for which locks
-    are held. The key is `None` if the dispatch may modify another run, may fail, or can
-    conflict only with its own ID.
+    If one of them is inserted, the others need no lookup. The key is `None` if the
+    dispatch may modify another run, may fail, or can conflict only with its own ID.
     """
     envelope, row = new
     if envelope.replay_of is not None or not has_exclusive_key(envelope):
@@ -70,43 +82,18 @@ def _equivalence_key(new: NewRun) -> object:
     return envelope.tenant, envelope.job, envelope.idempotency_key, envelope.on_failed_key, *digests
 
 
-def _frees_key(connection: Connection, envelope: Envelope, holder: Row) -> bool:
-    """Return `True` if the key's run has failed, and a new run should take over the key."""
-    if envelope.on_failed_key == "return" or RunState(holder["state"]) not in REOPENABLE:
-        return False
+def _find_freed(connection: Connection, new: Mapping[int, NewRun], holders: Mapping[int, Row]) -> set[int]:
+    """Return the positions of the new runs that should take over the key of a failed run."""
+    failed = {
+        index: row["id"]
+        for index, row in holders.items()
+        if row["state"] in REOPENABLE and new[index][0].on_failed_key != "return"
+    }
     # A new run would repeat the steps that the failed run has recorded.
-    return envelope.on_failed_key == "new" or not find_journaled(connection, [holder["id"]])
-
-
-class _CopySteps(NamedTuple):
-    """A pending change that starts a replay at a step of the original run."""
-
-    step: str
-    old_id: str
-    new_id: str
-
-
-class _RecordDispatcher(NamedTuple):
-    """A pending change that records the admin API user who dispatched a new run."""
-
-    run_id: str
-    name: str
-
-
-class _Supersede(NamedTuple):
-    """A pending change that supersedes a new run's duplicates that have started."""
-
-    new: NewRun
-
-
-class _Replace(NamedTuple):
-    """A pending change that overwrites a waiting duplicate with a new dispatch."""
-
-    duplicate: Row
-    new: NewRun
-
-
-_Change: TypeAlias = _CopySteps | _RecordDispatcher | _Supersede | _Replace
+    journaled = find_journaled(connection, failed.values())
+    return {
+        index for index, run_id in failed.items() if new[index][0].on_failed_key == "new" or run_id not in journaled
+    }
 
 
 @dataclass(slots=True)
@@ -117,55 +104,59 @@ class _Result:
     connection: Connection
     results: list[Accepted | Exception] = field(default_factory=list[Accepted | Exception])
     successors: Successors = field(default_factory=Successors)
-    changes: list[_Change] = field(default_factory=list[_Change])
+    inserted: list[NewRun] = field(default_factory=list[NewRun])
+    replacements: list[tuple[Row, NewRun]] = field(default_factory=list[tuple[Row, NewRun]])
+    """The waiting duplicates, with the dispatches that overwrite them."""
     dependents: list[tuple[Envelope, Accepted | Exception]] | None = None
     """The envelopes with their results, if any of them names another run or a batch."""
     renewed_keys: dict[str, str] = field(default_factory=dict[str, str])
     """The `deduplication_key` of each run that starts over after a compensation, by run ID."""
 
-    def plan_successor(self, old_id: str, envelope: Envelope, *, is_key_expired: bool = False) -> ReplayRefused | None:
-        """Choose the keys of a run that repeats another, or return the error that forbids it."""
-        try:
-            key = plan_replay(self.context, self.connection, old_id, envelope, is_key_expired=is_key_expired)
-        except ReplayRefused as refusal:
-            return refusal
-        if key is not None:
-            self.renewed_keys[envelope.id] = key
-        return None
-
-    def _renew_key(self, envelope: Envelope, run: Row) -> None:
-        if envelope.id in self.renewed_keys:
-            update_run(self.connection, run, deduplication_key=self.renewed_keys[envelope.id])
+    def plan_successors(self, successions: Mapping[int, Succession]) -> dict[int, ReplayRefused]:
+        """Choose the keys of runs that repeat others, and return the errors that forbid it."""
+        plans = plan_replays(self.context, self.connection, successions) if successions else {}
+        self.renewed_keys |= {
+            successions[index].successor.id: key for index, key in plans.items() if isinstance(key, str)
+        }
+        return {index: error for index, error in plans.items() if isinstance(error, ReplayRefused)}
 
     def add_run(self, new: NewRun) -> Accepted:
-        """Record the changes that a newly inserted run causes."""
+        """Record a newly inserted run."""
         envelope, row = new
-        self._renew_key(envelope, row)
+        self.inserted.append(new)
         if envelope.replay_of is not None:
             self.successors.append((envelope.replay_of, row["id"]))
-            if envelope.replay_from is not None:
-                self.changes.append(_CopySteps(envelope.replay_from, envelope.replay_of, row["id"]))
-        if envelope.dispatched_by is not None:
-            self.changes.append(_RecordDispatcher(row["id"], envelope.dispatched_by))
-        if is_unique_while_queued(envelope):
-            self.changes.append(_Supersede(new))
         return Accepted(run_id=row["id"], existing=False)
 
+    def _renew_keys(self, run_ids: Iterable[tuple[str, Envelope]]) -> None:
+        if self.renewed_keys:
+            keys = {run_id: self.renewed_keys.get(envelope.id) for run_id, envelope in run_ids}
+            update_runs(self.connection, {run_id: {"deduplication_key": key} for run_id, key in keys.items() if key})
+
+    def _record_dispatchers(self) -> None:
+        """Record the admin API users who dispatched the new runs."""
+        names = {
+            row["id"]: envelope.dispatched_by for envelope, row in self.inserted if envelope.dispatched_by is not None
+        }
+        if names:
+            accept = partial(
+                build_events, event="accepted", state=RunState.QUEUED, now=self.context.now(self.connection)
+            )
+            record_events(
+                self.connection,
+                (accept([{"id": run_id, "attempt": 0}], principal=name) for run_id, name in names.items()),
+            )
+
     def apply(self) -> None:
+        self._renew_keys((row["id"], envelope) for envelope, row in self.inserted)
         take_over(self.context, self.connection, self.successors)
-        for change in self.changes:
-            match change:
-                case _CopySteps(step, old_id, new_id):
-                    copy_journal(self.context, self.connection, step, old_id, new_id)
-                case _RecordDispatcher(run_id, name):
-                    run = {"id": run_id, "attempt": 0}
-                    now = self.context.now(self.connection)
-                    record_event(self.connection, [run], "accepted", RunState.QUEUED, now, principal=name)
-                case _Supersede(new):
-                    supersede(self.context, self.connection, new)
-                case _Replace(duplicate, new):
-                    replace(self.context, self.connection, duplicate, new)
-                    self._renew_key(new[0], duplicate)
+        for envelope, row in self.inserted if self.successors else ():
+            if envelope.replay_of is not None and envelope.replay_from is not None:
+                copy_journal(self.context, self.connection, envelope.replay_from, envelope.replay_of, row["id"])
+        self._record_dispatchers()
+        supersede(self.context, self.connection, self.inserted)
+        replace(self.context, self.connection, self.replacements)
+        self._renew_keys((duplicate["id"], envelope) for duplicate, (envelope, _) in self.replacements)
         if self.dependents is not None:
             record_dependencies(self.context, self.connection, self.dependents)
 
@@ -203,7 +194,6 @@ class Admission:
         with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_LOCK_TIMEOUT):
             results = {} if uniform else self._follow_releases(connection, valid, result)
             valid = {index: new for index, new in valid.items() if index not in results}
-            lock_started_duplicates(self._context, connection, valid.values())
             results |= self._insert(connection, valid, result, uniform=uniform, share_lookups=not has_references)
 
         gone = StoreUnavailable(CONFLICT_VANISHED)
@@ -212,29 +202,28 @@ class Admission:
             result.dependents = [(envelopes[index], outcome) for index, outcome in results.items()]
         return result
 
-    def _follow_releases(
-        self, connection: Connection, valid: dict[int, NewRun], result: _Result
-    ) -> dict[int, Accepted | Exception]:
+    def _follow_releases(self, connection: Connection, valid: dict[int, NewRun], result: _Result) -> Outcomes:
         """Adapt the keys to the runs of other releases, and resolve the runs that cannot be inserted."""
         errors = prepare_keys(self._context, connection, valid.values())
         errors |= self._step_keys.reuse(connection, valid)
-        return {
-            index: self._resolve_id(connection, new, result)
-            or self._resolve_unique(connection, new, result)
-            or errors[new[1]["id"]]
-            for index, new in (valid.items() if errors else ())
-            if new[1]["id"] in errors
-        }
+        if not errors:
+            return {}
+        rejected = {index: new for index, new in valid.items() if new[1]["id"] in errors}
+        outcomes = self._resolve_ids(connection, rejected, latest=True)
+        outcomes |= self._resolve_unique(connection, _without(rejected, outcomes), result)
+        return {index: outcomes.get(index) or errors[row["id"]] for index, (_, row) in rejected.items()}
 
     def _validate(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, result: _Result
     ) -> tuple[Sequence[Envelope], NewRows]:
         """Turn rows with invalid references into errors, and block dependent runs."""
         errors = check_dependencies(self._context, connection, envelopes)
-        replays = [(envelope.replay_of, index) for index, envelope in enumerate(envelopes) if envelope.replay_of]
-        for old_id, index in sorted(replays):  # This locks the old runs, in an order that prevents deadlocks.
-            if index not in errors and (refusal := result.plan_successor(old_id, envelopes[index])):
-                errors[index] = refusal
+        replays = {
+            index: Succession(envelope.replay_of, envelope)
+            for index, envelope in enumerate(envelopes)
+            if envelope.replay_of and index not in errors
+        }
+        errors.update(result.plan_successors(replays))
         return [as_blocked(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
 
     def _limit_lock_wait(
@@ -252,34 +241,34 @@ class Admission:
         *,
         uniform: bool,
         share_lookups: bool,
-    ) -> dict[int, Accepted | Exception]:
+    ) -> Outcomes:
         """Insert the runs and return their results by position.
 
         An insert is retried if the conflicting run is gone by the time it is looked up.
-        With `share_lookups`, equivalent dispatches share one lookup.
+        With `share_lookups`, the equivalents of an inserted run resolve to that run.
         """
-        results: dict[int, Accepted | Exception] = {}
+        results: Outcomes = {}
         run_ids: dict[object, str] = {}  # Keyed by `_equivalence_key`.
         for attempt in range(MAX_INSERT_ATTEMPTS):
             pending = [index for index in valid if index not in results]
             if not pending:
                 break
             inserted = self._add_runs(connection, {index: valid[index] for index in pending}, uniform=uniform)
-            # Handle the inserted runs before the conflicts, because a replay inherits
-            # the key of the run it repeats.
+            conflicts: dict[int, NewRun] = {}
             for index, is_new in sorted(zip(pending, inserted, strict=True), key=itemgetter(1), reverse=True):
                 equivalence_key = _equivalence_key(valid[index]) if share_lookups else None
-                outcome: Accepted | Exception | None
                 if is_new:
-                    outcome = result.add_run(valid[index])
-                elif equivalence_key in run_ids:
-                    outcome = Accepted(run_id=run_ids[equivalence_key], existing=True)
+                    results[index] = result.add_run(valid[index])
+                    run_ids[equivalence_key] = valid[index][1]["id"]
+                elif equivalence_key is not None and equivalence_key in run_ids:
+                    results[index] = Accepted(run_id=run_ids[equivalence_key], existing=True)
                 else:
-                    outcome = self._resolve(connection, valid[index], result)
-                if outcome is not None:
-                    results[index] = outcome
-                if equivalence_key is not None and isinstance(outcome, Accepted):
-                    run_ids[equivalence_key] = outcome.run_id
+                    conflicts[index] = valid[index]
+            if conflicts:
+                # On MySQL, a locking read of an unused ID blocks all inserts, so it is the last resort.
+                results |= self._resolve_ids(connection, conflicts, latest=attempt > 0)
+                results |= self._resolve_keys(connection, _without(conflicts, results), result)
+                results |= self._resolve_unique(connection, _without(conflicts, results), result)
             if attempt and len(valid) > 1:
                 self._align_timestamps(connection, results.values())
         return results
@@ -287,6 +276,7 @@ class Admission:
     def _add_runs(self, connection: Connection, new: Mapping[int, NewRun], *, uniform: bool) -> list[bool]:
         """Insert the runs whose keys are free, and return whether each was inserted."""
         context = self._context
+        lock_started_duplicates(context, connection, new.values())
         held = set[int]() if uniform else find_held_under_aliases(context, connection, new)
         free = [run for index, run in new.items() if index not in held]
         inserted = iter(context.add_runs(connection, context.namespace, free, uniform=uniform) if free else ())
@@ -300,54 +290,65 @@ class Admission:
         for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
             connection.execute(align.where(among(runs.c.id, ids[start : start + 5000])))
 
-    def _resolve(self, connection: Connection, new: NewRun, result: _Result) -> Accepted | Exception | None:
-        """Resolve a conflicting insert, or return `None` if the conflict is gone."""
-        for resolver in (self._resolve_id, self._resolve_key, self._resolve_unique):
-            outcome = resolver(connection, new, result)
-            if outcome is not None:
-                return outcome
-        return None
+    def _resolve_ids(self, connection: Connection, new: Mapping[int, NewRun], *, latest: bool) -> Outcomes:
+        """Resolve to the runs with the same IDs, if they were dispatched before."""
+        existing = find_inserted(self._context, connection, (row["id"] for _, row in new.values()), latest=latest)
+        return {index: existing[row["id"]] for index, (_, row) in new.items() if row["id"] in existing}
 
-    def _resolve_id(self, connection: Connection, new: NewRun, _result: _Result) -> Accepted | Exception | None:
-        """Resolve to the run with the same ID, if it was dispatched before."""
-        return already_inserted(self._context, connection, new[1]["id"])
+    def _resolve_keys(self, connection: Connection, new: Mapping[int, NewRun], result: _Result) -> Outcomes:
+        """Resolve to the runs that hold the idempotency keys, or free the keys."""
+        context = self._context
+        holders = fetch_holders(context, connection, "idempotency_key", new, _HOLDER_COLUMNS, latest=True)
+        outcomes = _pop_own_runs(new, holders)
+        now = cache(partial(context.now, connection))
+        expired = {index for index, row in holders.items() if row["key_expires_at"] and row["key_expires_at"] <= now()}
+        current = self._follow_successors(connection, new, holders, dict(result.successors))
+        freed = expired | _find_freed(connection, new, current)
+        refusals = result.plan_successors(
+            {index: Succession(holders[index]["id"], new[index][0], index in expired) for index in freed}
+        )
+        ids = [holder["id"] for holder in holders.values()]
+        load = cache(partial(context.fetch_by_id, connection, select(runs), ids, latest=True))
+        released: dict[str, tuple[Row, str]] = {}
+        for index, holder in holders.items():
+            if holder["id"] in released:
+                continue  # The next insert decides which run gets the key.
+            if index not in freed:
+                outcomes[index] = self._check_repeated(holder, new[index], load) or Accepted(
+                    run_id=current[index]["id"], existing=True
+                )
+            elif index in refusals and index not in expired:
+                outcomes[index] = refusals[index]
+            else:
+                released[holder["id"]] = holder, new[index][0].id
+                if index not in expired:
+                    result.successors.append((holder["id"], new[index][0].id))
+        if released:
+            _release_keys(connection, released.values(), now())
+        return outcomes
 
-    def _resolve_key(self, connection: Connection, new: NewRun, result: _Result) -> Accepted | Exception | None:
-        """Resolve to the run that holds the idempotency key, or free the key."""
+    def _follow_successors(
+        self, connection: Connection, new: Mapping[int, NewRun], holders: Mapping[int, Row], replays: Mapping[str, str]
+    ) -> dict[int, Row]:
+        """Return the runs that now do the work of the keys' holders."""
+        failed = [row["id"] for row in holders.values() if row["state"] in REOPENABLE]
+        found = find_current_holders(self._context, connection, failed)
+        current = {index: found.get(row["id"], row) for index, row in holders.items()}
+        # This transaction or another may be giving a failed run a successor right now.
+        freed = _find_freed(connection, new, current)
+        found = find_current_holders(self._context, connection, [current[index]["id"] for index in freed], lock=True)
+        for index in freed:
+            run = found.get(current[index]["id"], current[index])
+            current[index] = {"id": replays[run["id"]], "state": RunState.QUEUED} if run["id"] in replays else run
+        return current
+
+    def _check_repeated(self, holder: Row, new: NewRun, load: Callable[[], Mapping[str, Row]]) -> Exception | None:
+        """Return an error unless the dispatch repeats the run that holds its key."""
         envelope = new[0]
-        if envelope.idempotency_key is None:
-            return None
-        is_holder = runs.c.idempotency_key == envelope.idempotency_key
-        columns = runs.c["id", "state", "attempt", "version", "first_version", "fingerprint", "key_expires_at"]
-        query = select(*columns).where(*same_job_and_tenant(self._context, envelope), is_holder)
-        holder = self._context.fetch_one(connection, self._context.dialect.read_latest(query))
-        if holder is None:
-            return None
-        now = self._context.now(connection)
-        expires_at = holder["key_expires_at"]
-        is_expired = expires_at is not None and expires_at <= now
-        current = find_current_holder(self._context, connection, holder["id"]) or holder
-        if _frees_key(connection, envelope, current):
-            # This transaction or another may be giving the run a successor right now.
-            current = find_current_holder(self._context, connection, current["id"], lock=True) or current
-            replay = dict(result.successors).get(current["id"])
-            if replay is not None:
-                current = {"id": replay, "state": RunState.QUEUED}
-        if is_expired or _frees_key(connection, envelope, current):
-            refusal = result.plan_successor(holder["id"], envelope, is_key_expired=is_expired)
-            if refusal is not None and not is_expired:
-                return refusal
-            is_unchanged = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]
-            statement = update(runs).where(runs.c.id == holder["id"], *is_unchanged)
-            if connection.execute(statement.values(idempotency_key=None, key_expires_at=None)).rowcount:
-                record_event(connection, [holder], "key_released", RunState(holder["state"]), now, to=envelope.id)
-            if not is_expired:
-                result.successors.append((holder["id"], envelope.id))
-            return None
         fingerprint = holder["fingerprint"] or ""
         if is_encrypted(fingerprint):
             return missing_key_error(parse_key_id(fingerprint))
-        if not is_repeated(self._context, connection, holder, new):
+        if not is_repeated(self._context, holder, new, load):
             difference = "a different payload. Use a new key for new work"
             if holder["version"] > envelope.version:
                 difference = f"the newer version {holder['version']}. Repeat the dispatch with that version"
@@ -357,24 +358,55 @@ class Admission:
                 f"The idempotency key is already used by run {holder['id']} of {envelope.job}, which has {difference}.",
                 run_id=holder["id"],
             )
-        return Accepted(run_id=current["id"], existing=True)
+        return None
 
-    def _resolve_unique(self, connection: Connection, new: NewRun, result: _Result) -> Accepted | Exception | None:
-        """Resolve to the duplicate of a unique run, as `on_conflict` specifies."""
-        envelope = new[0]
-        if new[1]["unique_digest"] is None:
-            return None
-        unique = Unique.from_json(envelope.unique)
-        duplicate = find_duplicate(self._context, connection, new, lock=unique.on_conflict == "replace")
-        if duplicate is None:
-            return None
-        if unique.on_conflict == "raise":
-            return DuplicateRun(
-                f"Run {duplicate['id']} of {envelope.job} {describe_state(duplicate['state'])} "
-                "and holds the same unique key. Wait for it to finish, or cancel it.",
-                run_id=duplicate["id"],
-            )
-        if unique.on_conflict != "replace" or not is_replaceable(connection, duplicate):
-            return Accepted(run_id=duplicate["id"], existing=True)
-        result.changes.append(_Replace(duplicate, new))
-        return Accepted(run_id=duplicate["id"], existing=True, replaced=True)
+    def _resolve_unique(self, connection: Connection, new: Mapping[int, NewRun], result: _Result) -> Outcomes:
+        """Resolve to the duplicates of unique runs, as `on_conflict` specifies."""
+        modes = {
+            index: Unique.from_json(envelope.unique).on_conflict
+            for index, (envelope, row) in new.items()
+            if row["unique_digest"]
+        }
+        replacing = {index: new[index] for index, mode in modes.items() if mode == "replace"}
+        duplicates = lock_duplicates(self._context, connection, replacing)
+        replaceable = find_replaceable(connection, duplicates.values())
+        duplicates |= fetch_holders(
+            self._context, connection, "unique_digest", _without(new, replacing), ["state"], latest=True
+        )
+        outcomes = _pop_own_runs(new, duplicates)
+        for index, duplicate in duplicates.items():
+            if modes[index] == "raise":
+                outcomes[index] = DuplicateRun(
+                    f"Run {duplicate['id']} of {new[index][0].job} {describe_state(duplicate['state'])} "
+                    "and holds the same unique key. Wait for it to finish, or cancel it.",
+                    run_id=duplicate["id"],
+                )
+            elif index in replacing and duplicate["id"] in replaceable:
+                result.replacements.append((duplicate, new[index]))
+                outcomes[index] = Accepted(run_id=duplicate["id"], existing=True, replaced=True)
+            else:
+                outcomes[index] = Accepted(run_id=duplicate["id"], existing=True)
+        return outcomes
+
+
+def _without(new: Mapping[int, NewRun], indexes: Collection[int]) -> dict[int, NewRun]:
+    return {index: run for index, run in new.items() if index not in indexes}
+
+
+def _pop_own_runs(new: Mapping[int, NewRun], holders: dict[int, Row]) -> Outcomes:
+    """Remove and accept the holders with a dispatch's own ID, which a snapshot can hide."""
+    own = [index for index, holder in holders.items() if holder["id"] == new[index][1]["id"]]
+    return {index: Accepted(run_id=holders.pop(index)["id"], existing=True) for index in own}
+
+
+def _release_keys(connection: Connection, released: Collection[tuple[Row, str]], now: datetime) -> None:
+    """Free the keys of the holders that are unchanged, for the runs with the paired IDs."""
+    compared = ("id", "state", "idempotency_key")
+    identify = itemgetter(*compared)
+    locked = set(map(identify, lock_rows(connection, select(*runs.c[compared]), (row["id"] for row, _ in released))))
+    unchanged = [(row, new_id) for row, new_id in released if identify(row) in locked]
+    update_runs(connection, {row["id"]: {"idempotency_key": None, "key_expires_at": None} for row, _ in unchanged})
+    record_events(
+        connection,
+        (build_events([row], "key_released", RunState(row["state"]), now, to=new_id) for row, new_id in unchanged),
+    )

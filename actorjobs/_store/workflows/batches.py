@@ -55,9 +55,15 @@ from actorjobs._model.run import (
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
+from actorjobs._store.schema.bulk import (
+    Change,
+    fetch_among,
+    lock_rows,
+    update_rows,
+)
 from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
-from actorjobs._store.sql.new_rows import envelope_to_row, envelopes_to_rows
+from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
 from actorjobs._store.workflows.graph import (
     BATCH_SIZE,
@@ -226,8 +232,7 @@ class BatchStore(Repository):
             The number of deleted batches.
         """
         shared = connection.execute(_shared_runs(self._context, tenant).order_by(runs.c.id).with_for_update()).all()
-        for batch_id, count in sorted(Counter(row.batch for row in shared).items()):
-            _add_deleted(connection, batch_id, "deleted_failed", count)
+        _add_deleted(connection, "deleted_failed", [row.batch for row in shared])
         for start in range(0, len(shared), BATCH_SIZE):
             run_ids = [row.id for row in shared[start : start + BATCH_SIZE]]
             connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(batch=None))
@@ -322,13 +327,12 @@ class BatchStore(Repository):
         failed = select(runs.c.id, runs.c.order_key, *(value.label(name) for name, value in POSITION.items()))
         failed = failed.where(runs.c.state.in_(FAILED), runs.c.replayed_as.is_(None)).order_by(runs.c.id)
         adopted = failed.join(dependencies, dependencies.c.depends_on_id == runs.c.id)
-        rows: list[Any] = []
-        for batch_id in batch_ids:
-            rows += connection.execute(failed.where(runs.c.batch.in_([batch_id, *callback_batch_ids(batch_id)])))
-            rows += connection.execute(adopted.where(dependencies.c.dependent_id == batch_id))
-        ordered = [row for row in rows if row.order_key]
-        ordered.sort(key=lambda row: (row.order_at, row.order_inserted_at, row.insert_seq or 0, row.id))
-        return [*dict.fromkeys(row.id for row in (*ordered, *rows))]
+        values = (value for batch_id in batch_ids for value in (batch_id, *callback_batch_ids(batch_id)))
+        rows = fetch_among(connection, failed, runs.c.batch, values)
+        rows += fetch_among(connection, adopted, dependencies.c.dependent_id, batch_ids)
+        ordered = [row for row in rows if row["order_key"]]
+        ordered.sort(key=lambda row: (row["order_at"], row["order_inserted_at"], row["insert_seq"] or 0, row["id"]))
+        return [*dict.fromkeys(row["id"] for row in (*ordered, *rows))]
 
     @reads
     def list_other_versions(
@@ -530,13 +534,15 @@ def find_next_actions(connection: Connection, ids: Collection[str], now: datetim
     for completion.
     """
     actions: dict[str, BatchAction] = {}
-    for row in connection.execute(_STATUS, {"ids": list(ids), "now": now}).mappings() if ids else ():
+    rows = connection.execute(_STATUS, {"ids": list(ids), "now": now}).mappings().all() if ids else ()
+    stuck = _find_stuck(
+        connection, {row["id"] for row in rows if row["is_full"] and row["has_waiting"] and not row["is_busy"]}
+    )
+    for row in rows:
         is_complete = row["is_full"] and not row["is_busy"]
         has_failed = bool(row["has_failed"])
         if is_complete and row["has_waiting"]:
-            # Check again for active runs. A run that started after the first query was not active
-            # then and is not waiting now, so both checks would miss it.
-            is_complete = _is_stuck(connection, row["id"]) and not connection.execute(_BUSY, {"id": row["id"]}).scalar()
+            is_complete = row["id"] in stuck
             has_failed = has_failed or is_complete
         if has_failed and row["has_catch"] and row["canceled_at"] is None:
             actions[row["id"]] = "catch"
@@ -551,25 +557,34 @@ def find_next_actions(connection: Connection, ids: Collection[str], now: datetim
     return actions
 
 
-_BUSY = select(_IS_BUSY).where(batches.c.id == bindparam("id"))
+_IDLE = select(batches.c.id).where(not_(_IS_BUSY))
+_SCHEDULED = select(runs.c.id, runs.c.available_at).where(runs.c.state == RunState.SCHEDULED.value)
+_SCHEDULED_BY_BATCH = (
+    (_SCHEDULED, runs.c.batch),
+    (_SCHEDULED.join(dependencies, dependencies.c.depends_on_id == runs.c.id), dependencies.c.dependent_id),
+)
 
 
-def _is_stuck(connection: Connection, batch_id: str) -> bool:
-    """Return `True` if a batch has scheduled runs and all are blocked by failures."""
-    members = select(runs.c.id, runs.c.available_at).where(runs.c.batch == batch_id)
-    adopted = select(runs.c.id, runs.c.available_at).join(dependencies, dependencies.c.depends_on_id == runs.c.id)
-    has_blocked_runs = False
-    for query in (members, adopted.where(dependencies.c.dependent_id == batch_id)):
-        waiting = query.where(runs.c.state == RunState.SCHEDULED.value).order_by(runs.c.id.desc()).limit(BATCH_SIZE)
-        chunk = connection.execute(waiting).all()
-        while chunk:
-            ids = [row.id for row in chunk]
-            is_any_unblocked = any(row.available_at < BLOCKED_UNTIL for row in chunk)
-            if is_any_unblocked or len(find_failed_dependencies(connection, ids)) < len(ids):
-                return False
-            has_blocked_runs = True
-            chunk = connection.execute(waiting.where(runs.c.id < ids[-1])).all()
-    return has_blocked_runs
+def _find_stuck(connection: Connection, ids: set[str]) -> set[str]:
+    """Return the batches that have scheduled runs, all of which are blocked by failures."""
+    seen: set[str] = set()
+    live: set[str] = set()
+    for query, batch in _SCHEDULED_BY_BATCH:
+        limit = BATCH_SIZE  # One run that can still start rules out its batch, so the first rows usually suffice.
+        while pending := ids - live:
+            page = query.add_columns(batch.label("of_batch")).where(among(batch, pending))
+            rows = connection.execute(page.order_by(batch, runs.c.id.desc()).limit(limit)).all()
+            seen.update(row.of_batch for row in rows)
+            live.update(row.of_batch for row in rows if row.available_at < BLOCKED_UNTIL)
+            failed = find_failed_dependencies(connection, [row.id for row in rows if row.of_batch not in live])
+            live.update(row.of_batch for row in rows if row.id not in failed)
+            if len(rows) < limit:
+                break
+            if pending.isdisjoint(live):
+                limit *= 10
+    # Check again for active runs. A run that started after the caller's query was not active
+    # then and is not waiting now, so both checks would miss it.
+    return {row["id"] for row in fetch_among(connection, _IDLE, batches.c.id, seen - live)}
 
 
 _MAY_ADVANCE = (
@@ -608,33 +623,38 @@ def perform_actions(
     Returns:
         The number of actions taken, and the envelopes of the new callback runs.
     """
-    taken = len(actions)
-    called: list[Envelope] = []
-    for batch_id, action in actions.items():
-        is_batch = batches.c.id == batch_id
-        now = context.now(connection)
-        if isinstance(action, BatchState):
-            connection.execute(update(batches).where(is_batch).values(state=action.value, ended_at=now))
-            continue
-        column = batches.c[f"{action}_calls"]
-        [batch] = context.fetch_all(connection, select(batches.c.id, column, batches.c.ended_at).where(is_batch))
-        calls = batch[column.name]
-        if is_encrypted(calls):
-            taken -= 1  # A process that has the encryption key will dispatch them.
-            continue
+    if not actions:
+        return 0, []
+    now = context.now(connection)
+    changes: dict[str, Row] = {
+        batch_id: {"state": action.value, "ended_at": now}
+        for batch_id, action in actions.items()
+        if isinstance(action, BatchState)
+    }
+    called: list[NewRun] = []
+    resumed: list[str] = []
+    for batch_id, batch in sorted(
+        context.fetch_by_id(connection, select(batches), actions.keys() - changes.keys()).items()
+    ):
+        column = f"{actions[batch_id]}_calls"
+        if is_encrypted(batch[column]):
+            continue  # A process that has the encryption key will dispatch them.
         if batch["ended_at"] is not None:  # The batch had failed, but its failed runs were deleted since.
-            resume_batches(connection, [batch_id])
-        values: dict[str, Any] = {"finally_at": now} if action == "finally" else {f"{action}_calls": CALLED}
+            resumed.append(batch_id)
+        changes[batch_id] = {"finally_at": now} if actions[batch_id] == "finally" else {column: CALLED}
         try:
-            new = [parse_envelope(envelope).model_copy(update={"id": new_id()}) for envelope in orjson.loads(calls)]
-            rows = [(envelope, envelope_to_row(envelope)) for envelope in new]
+            new = [parse_envelope(call).model_copy(update={"id": new_id()}) for call in orjson.loads(batch[column])]
+            called += [(envelope, envelope_to_row(envelope)) for envelope in new]
         except (TypeError, ValueError, ActorJobsError):
-            values = {"finally_at": now, "canceled_at": now}  # `BatchInfo.corruption` reports the cause.
-        else:
-            context.add_runs(connection, context.namespace, rows)
-            called += new
-        connection.execute(update(batches).where(is_batch).values(**values))
-    return taken, called
+            changes[batch_id] = {"finally_at": now, "canceled_at": now}  # `BatchInfo.corruption` reports the cause.
+    # Finish batches before resuming any, because a resumed batch also resumes its parent.
+    updates = [({"id": batch_id}, values) for batch_id, values in changes.items()]
+    update_rows(connection, batches, (change for change in updates if "ended_at" in change[1]))
+    resume_batches(connection, resumed)
+    update_rows(connection, batches, (change for change in updates if "ended_at" not in change[1]))
+    if called:
+        context.add_runs(connection, context.namespace, called)
+    return len(changes), [envelope for envelope, _ in called]
 
 
 def find_parent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
@@ -679,14 +699,21 @@ def resume_batches(connection: Connection, ids: Collection[str]) -> None:
         connection.execute(update(batches).where(*conditions).values(**values))
 
 
-def transfer_batches(context: StoreContext, connection: Connection, old_id: str, new_id: str) -> None:
-    """Transfer the batches that a failed run created to its successor.
+def transfer_batches(context: StoreContext, connection: Connection, new_ids: Mapping[str, str]) -> None:
+    """Transfer the batches that failed runs created to their successors, given by run ID.
 
-    The successor's handler can then find the batches by key.
+    A successor's handler can then find the batches by key.
     """
-    conditions = batches.c.namespace == context.namespace, batches.c.key.between(f"{old_id}:", f"{old_id}:~")
-    rest = func.substr(batches.c.key, RUN_ID_LENGTH + 1, type_=String)
-    connection.execute(update(batches).where(*conditions).values(key=literal(new_id) + rest, filler_id=new_id))
+    if not new_ids:
+        return
+    within = batches.c.key.between(f"{min(new_ids)}:", f"{max(new_ids)}:~")  # The range lets the query use the index.
+    query = select(batches.c.id, batches.c.key).where(batches.c.namespace == context.namespace, within)
+    prefix = func.substr(batches.c.key, 1, RUN_ID_LENGTH + 1)
+    changes: list[Change] = []
+    for row in fetch_among(connection, query, prefix, (f"{old_id}:" for old_id in new_ids)):
+        old_id, _, rest = row["key"].partition(":")
+        changes.append(({"id": row["id"]}, {"key": f"{new_ids[old_id]}:{rest}", "filler_id": new_ids[old_id]}))
+    update_rows(connection, batches, changes)
 
 
 def _reopen_for_filling(connection: Connection, batch_id: str) -> None:
@@ -751,17 +778,21 @@ def count_deleted(connection: Connection, rows: Sequence[Row]) -> None:
     means that the failure has been accepted.
     """
     kept = [row for row in rows if row["batch"] is not None and row["state"] not in FAILED]
-    counts = Counter((row["batch"], row["state"] == RunState.SUCCEEDED) for row in kept)
-    for (batch_id, has_succeeded), count in sorted(counts.items()):
-        if has_succeeded:
-            _add_deleted(connection, batch_id, "deleted_done", count)
-        else:
-            _add_deleted(connection, batch_id, "deleted_failed", count, batches.c.ended_at.is_(None))
+    succeeded = [row["batch"] for row in kept if row["state"] == RunState.SUCCEEDED]
+    unfinished = [row["batch"] for row in kept if row["state"] != RunState.SUCCEEDED]
+    if succeeded and unfinished:  # Lock all batches in one order.
+        lock_rows(connection, select(batches.c.id), succeeded + unfinished)
+    _add_deleted(connection, "deleted_done", succeeded)
+    _add_deleted(connection, "deleted_failed", unfinished, batches.c.ended_at.is_(None))
 
 
-def _add_deleted(connection: Connection, batch_id: str, column: str, count: int, *where: ColumnElement[bool]) -> None:
-    batch = update(batches).where(batches.c.id == batch_id, *where)
-    connection.execute(batch.values({column: batches.c[column] + count}))
+def _add_deleted(connection: Connection, column: str, batch_ids: Sequence[str], *where: ColumnElement[bool]) -> None:
+    """Increase a counter of each batch by the number of times that its ID is listed."""
+    counts = Counter(batch_ids)
+    rows = lock_rows(
+        connection, select(batches.c.id, batches.c[column].cast(Integer).label(column)).where(*where), counts
+    )
+    update_rows(connection, batches, (({"id": row["id"]}, {column: row[column] + counts[row["id"]]}) for row in rows))
 
 
 def _shared_runs(context: StoreContext, tenant: str) -> Any:

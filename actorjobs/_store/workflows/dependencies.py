@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from itertools import groupby
 from typing import Any, NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
@@ -27,10 +26,17 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.records import Dependency, RunSummary, UnblockResult
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    lock_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
+from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import Row, row_to_summary
-from actorjobs._store.versions.results import complete_link, set_link_version
+from actorjobs._store.versions.keys import prepare_keys
+from actorjobs._store.versions.results import complete_link, set_link_versions
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import (
     find_next_actions,
@@ -48,10 +54,14 @@ from actorjobs._store.workflows.graph import (
     upstream_runs,
 )
 from actorjobs._store.workflows.inbox import adopt_messages
-from actorjobs._store.workflows.successors import find_current_holder, restore_dependents, substitute
-from actorjobs._store.workflows.uniqueness import start_unique
+from actorjobs._store.workflows.successors import (
+    find_current_holders,
+    restore_dependents,
+    substitute,
+)
+from actorjobs._store.workflows.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.workflows.wakeups import signal_waits
-from actorjobs.errors import ActorJobsError, PayloadInvalid, RunStateConflict
+from actorjobs.errors import ActorJobsError, PayloadInvalid
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 """The IDs of the blocked runs and of the batches that may be able to advance."""
@@ -206,11 +216,11 @@ class DependencyStore(Repository):
             free = [run_id for run_id, reason in decisions.items() if reason is None]
             ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
             canceled = _start_unique(self._context, connection, free, payloads, versions, now)
-            for run_id in versions.keys() & free:
-                set_link_version(connection, run_id, versions[run_id])
+            set_link_versions(connection, {run_id: versions[run_id] for run_id in versions.keys() & free})
             due = _start(connection, free, payloads, now)
-            canceled += _cancel(connection, {run_id: reason for run_id, reason in decisions.items() if reason}, now)
-            failed = _fail(connection, missing | rejected, now)
+            reasons = {run_id: reason for run_id, reason in decisions.items() if reason}
+            canceled += _finish(connection, reasons, RunState.CANCELED, now)
+            failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
             taken, called = perform_actions(self._context, connection, actions)
             if not (due or canceled or failed or taken):  # Everything was left to other processes.
                 return UnblockResult()
@@ -265,7 +275,7 @@ class DependencyStore(Repository):
 
         A failed run leads to its successor, and a blocked run to its chain's current link.
         """
-        holder = find_current_holder(self._context, connection, run_id)
+        holder = find_current_holders(self._context, connection, [run_id]).get(run_id)
         return find_current_link(connection, run_id if holder is None else holder["id"])
 
     @reads
@@ -283,12 +293,6 @@ def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str
     """Lock the rows that are not already locked, and return their IDs."""
     query = select(table.c.id).where(among(table.c.id, ids)).with_for_update(skip_locked=True)
     return set(connection.execute(query).scalars()) if ids else set()
-
-
-def _lock_blocked(connection: Connection, run_ids: Collection[str]) -> Sequence[Row]:
-    """Lock and return the runs that are still blocked by a dependency."""
-    query = select(runs).where(runs.c.id.in_(run_ids), *IS_BLOCKED).order_by(runs.c.id).with_for_update()
-    return connection.execute(query).mappings().all() if run_ids else ()
 
 
 def _with_due(result: UnblockResult, more: Sequence[NextAttempt]) -> UnblockResult:
@@ -363,16 +367,15 @@ def _start(
     """Unblock these runs with their merged payloads."""
     if not run_ids:
         return ()
-    merged = [{"of_run": run_id, "completed": payloads[run_id]} for run_id in run_ids if run_id in payloads]
-    if merged:
-        is_run = runs.c.id == bindparam("of_run")
-        source = (
-            select(dependencies.c.depends_on_id)
-            .where(dependencies.c.dependent_id == runs.c.id, dependencies.c.input_fields.is_not(None))
-            .limit(1)
-        )
-        values: dict[str, Any] = {"payload": bindparam("completed"), "input_from": source.scalar_subquery()}
-        connection.execute(update(runs).where(is_run, *IS_BLOCKED).values(values), merged)
+    # A unique run is no longer blocked, and a duplicate may already have replaced its payload.
+    sources = (
+        select(dependencies)
+        .join(runs, runs.c.id == dependencies.c.dependent_id)
+        .where(dependencies.c.input_fields.is_not(None), *IS_BLOCKED)
+    )
+    rows = fetch_among(connection, sources, dependencies.c.dependent_id, payloads.keys() & run_ids)
+    inputs = {row["dependent_id"]: row["depends_on_id"] for row in rows}
+    update_runs(connection, {run_id: {"payload": payloads[run_id], "input_from": inputs[run_id]} for run_id in inputs})
     is_selected = runs.c.id.in_(run_ids)
     connection.execute(update(runs).where(is_selected, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
     connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(run_ids)))
@@ -396,25 +399,29 @@ def _start_unique(
     Returns:
         The canceled runs.
     """
-    unique = select(runs).where(runs.c.id.in_(run_ids), runs.c.uniqueness_config.is_not(None), *IS_BLOCKED)
-    rows = context.fetch_all(connection, unique.order_by(runs.c.id).with_for_update()) if run_ids else ()
-    canceled: list[RunSummary] = []
-    for row in rows:
+    unique = select(runs).where(runs.c.uniqueness_config.is_not(None), *IS_BLOCKED)
+    rows = context.fetch_by_id(connection, unique, run_ids, lock=True)
+    new: list[NewRun] = []
+    values: dict[str, Row] = {}
+    reasons: dict[str, str] = {}
+    for run_id, row in rows.items():
+        completed = payloads.get(run_id)
+        values[run_id] = {"available_at": now, "seq": row["seq"] + 1} | ({"payload": completed} if completed else {})
+        converted = {**row, "version": versions.get(run_id, row["version"])}
         try:
-            converted = {**row, "version": versions.get(row["id"], row["version"])}
-            duplicate = start_unique(context, connection, converted, payloads.get(row["id"]), now)
-            reason = None if duplicate is None else f"duplicate of run {duplicate['id']}, which does the work instead"
-        except RunStateConflict:  # Leave the run to a process with a newer version.
-            run_ids.remove(row["id"])
-            continue
+            new.append(
+                describe_as_dispatch(context, converted, context.cipher.decrypt(run_id, completed or row["payload"]))
+            )
         except ActorJobsError as error:
-            duplicate = None
-            reason = f"its unique key could not be acquired: {error}"
-        if reason is not None:
-            run_ids.remove(row["id"])
-            canceled += _cancel(connection, {row["id"]: reason}, now)
-            if duplicate is not None:
-                substitute(context, connection, row, duplicate)
+            reasons[run_id] = f"its unique key could not be acquired: {error}"
+    deferred = prepare_keys(context, connection, new)  # These runs are left to a process with a newer version.
+    duplicates = start_unique(context, connection, [run for run in new if run[0].id not in deferred], values, now)
+    reasons |= {
+        run_id: f"duplicate of run {other}, which does the work instead" for run_id, other in duplicates.items()
+    }
+    run_ids[:] = [run_id for run_id in run_ids if run_id not in reasons and run_id not in deferred]
+    canceled = _finish(connection, reasons, RunState.CANCELED, now)
+    substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
 
 
@@ -439,15 +446,12 @@ def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict
     }
 
 
-def _fail(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Dead-letter runs whose input is missing or unusable.
-
-    The runs keep their dependency, so a retry checks the input again.
-    """
-    rows = _lock_blocked(connection, reasons)
-    for row in rows:
-        changes.fail(connection, [row], now, reasons[row["id"]])
-    return [replace(row_to_summary(row), state=RunState.DEAD_LETTERED) for row in rows]
+def _finish(connection: Connection, reasons: Mapping[str, str], state: RunState, now: datetime) -> list[RunSummary]:
+    """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
+    rows = lock_rows(connection, select(runs).where(*IS_BLOCKED), reasons)
+    if rows:
+        changes.finish_blocked(connection, rows, state, now, reasons)
+    return [replace(row_to_summary(row), state=state) for row in rows]
 
 
 class _Inputs(NamedTuple):
@@ -488,13 +492,16 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     )
     inputs = _Inputs({}, {}, set(), {})
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
-    for row in context.fetch_all(connection, query, owners=owners) if run_ids else ():
+    rows = context.fetch_all(connection, query, owners=owners) if run_ids else ()
+    if jobs := {row[name] for row in rows if row["input_fields"] and row["result"] for name in ("job", "upstream_job")}:
+        context.jobs.load(connection, jobs)
+    for row in rows:
         run_id = row["dependent_id"]
         if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
             inputs.deferred.add(run_id)
         elif row["input_fields"] is not None:
             try:
-                completed = complete_link(context, connection, row)
+                completed = complete_link(context, row)
             except PayloadInvalid as error:
                 inputs.rejected[run_id] = (
                     f"{INCOMPATIBLE_INPUT_PREFIX} {row['depends_on_id']} from another release, because "
@@ -520,11 +527,3 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             else:
                 inputs.payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
     return inputs
-
-
-def _cancel(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Cancel blocked runs, keeping their dependencies in case they are retried."""
-    rows = _lock_blocked(connection, reasons)
-    for reason, group in groupby(sorted(rows, key=lambda row: reasons[row["id"]]), lambda row: reasons[row["id"]]):
-        changes.cancel(connection, list(group), now, reason, None, force=True)
-    return [replace(row_to_summary(row), state=RunState.CANCELED) for row in rows]

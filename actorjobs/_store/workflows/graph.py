@@ -6,11 +6,10 @@ A run can depend on runs and batches. A batch depends on its runs and its child 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from functools import cache, partial
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, text
+from sqlalchemy import ColumnElement, Connection, Integer, and_, bindparam, literal_column, or_, select, text
 
 from actorjobs._model.journal import (
     COMPENSATION_ROLES,
@@ -24,6 +23,9 @@ from actorjobs._model.journal import (
 )
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -61,17 +63,48 @@ _PENDING_UPSTREAM = _UPSTREAM.where(
 ).limit(2)
 
 
-_DEPENDENTS = (
-    select(dependencies.c.dependent_id, runs.c.id, runs.c.batch)
-    .outerjoin(runs, runs.c.id == dependencies.c.dependent_id)
-    .where(among(dependencies.c.depends_on_id), or_(runs.c.id.is_(None), and_(*IS_BLOCKED)))
+MAX_DEPTH = 100
+"""The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
+
+
+def _select_dependents() -> Any:
+    """Select the batches and blocked runs that depend on `ids`, directly or through blocked runs."""
+    first = select(dependencies.c.dependent_id, literal_column("1", Integer).label("depth"))
+    found = first.where(among(dependencies.c.depends_on_id)).cte("found", recursive=True)
+    # A scalar subquery keeps the planners from joining the runs, which could read all of them.
+    is_blocked = select(and_(*IS_BLOCKED)).where(runs.c.id == found.c.dependent_id).scalar_subquery()
+    deeper = select(dependencies.c.dependent_id, found.c.depth + 1).join_from(
+        found, dependencies, dependencies.c.depends_on_id == found.c.dependent_id
+    )
+    found = found.union(deeper.where(found.c.depth < MAX_DEPTH, is_blocked))
+    query = select(found.c.dependent_id, found.c.depth, runs.c.id, runs.c.batch)
+    return query.outerjoin_from(found, runs, runs.c.id == found.c.dependent_id).where(
+        or_(runs.c.id.is_(None), and_(*IS_BLOCKED))
+    )
+
+
+_DEPENDENTS = _select_dependents()
+_EDGES = (
+    select(dependencies.c.dependent_id, dependencies.c.depends_on_id),
+    select(runs.c.batch, dependencies.c.depends_on_id).join_from(
+        dependencies, runs, runs.c.id == dependencies.c.dependent_id
+    ),
+    select(batches.c.parent, batches.c.id),
 )
+_JOURNALED = select(runs.c.id).where(text(HAS_STEPS_SQL))
 
 
 def find_journaled(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the IDs of the runs that have a journal."""
-    query = select(runs.c.id).where(among(runs.c.id, run_ids), text(HAS_STEPS_SQL))
-    return set(connection.execute(query).scalars()) if run_ids else set()
+    return {row["id"] for row in fetch_among(connection, _JOURNALED, runs.c.id, run_ids)}
+
+
+def find_dependents(connection: Connection, ids: Iterable[str]) -> defaultdict[str, set[str]]:
+    """Return the IDs of the runs and batches that depend directly on each of these IDs."""
+    dependents = defaultdict[str, set[str]](set)
+    for row in fetch_among(connection, select(dependencies), dependencies.c.depends_on_id, ids):
+        dependents[row["depends_on_id"]].add(row["dependent_id"])
+    return dependents
 
 
 def is_active_parent(parent_id: ColumnElement[str], created_at: ColumnElement[Any]) -> ColumnElement[bool]:
@@ -182,49 +215,49 @@ def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[
         seen |= frontier
         next_frontier: set[str] = set()
         for chunk in _chunks(frontier):
-            for dependent_id, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
+            for dependent_id, depth, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
                 if run_id is None:
                     batch_ids.add(dependent_id)
                 else:
-                    next_frontier.add(run_id)
+                    (next_frontier if depth == MAX_DEPTH else seen).add(run_id)
                     if batch is not None:
                         batch_ids.add(parse_batch_id(batch))
         frontier = next_frontier - seen
     return batch_ids
 
 
-def find_transitive_dependents(connection: Connection, target: str, ids: Collection[str]) -> set[str]:
-    """Return the runs and batches in `ids` that transitively depend on `target`.
+class Upstream:
+    """The runs and batches that some IDs depend on, directly or transitively."""
 
-    Making `target` depend on any of them would create a cycle.
-    """
-    if not _depends_on(connection, target, *ids):
-        return set()
-    return {candidate for candidate in ids if _depends_on(connection, target, candidate)}
+    def __init__(self, connection: Connection, ids: Iterable[str]) -> None:
+        self._edges: dict[str, set[str]] = {}
+        frontier = set(ids)
+        while frontier:
+            self._edges |= {source: set() for source in frontier}
+            for query in _EDGES:
+                source, target = query.selected_columns
+                for row in fetch_among(connection, query, source, frontier):
+                    self.add(row[source], row[target])
+            frontier = self._step(frontier).difference(self._edges)
 
+    def add(self, dependent_id: str, depends_on_id: str) -> None:
+        self._edges.setdefault(dependent_id, set()).add(depends_on_id)
 
-def _depends_on(connection: Connection, target: str, *ids: str) -> bool:
-    return any(target in level for level in walk_upstream(connection, ids))
+    def walk(self, ids: Iterable[str]) -> set[str]:
+        """Return these IDs and all that they depend on."""
+        seen: set[str] = set()
+        frontier = set(ids)
+        while frontier:
+            seen |= frontier
+            frontier = self._step(frontier) - seen
+        return seen
 
+    def find_dependents(self, target: str, ids: Collection[str]) -> set[str]:
+        """Return those of `ids` that depend on `target`, which therefore must not depend on them."""
+        return {other for other in ids if target in self.walk([other])} if target in self.walk(ids) else set()
 
-def walk_upstream(connection: Connection, ids: Collection[str]) -> Iterator[set[str]]:
-    """Yield these IDs, then the runs and batches that they depend on, level by level."""
-    seen: set[str] = set()
-    frontier = set(ids)
-    while frontier:
-        yield frontier
-        seen |= frontier
-        next_frontier: set[str] = set()
-        for chunk in _chunks(frontier):
-            for query in (
-                select(dependencies.c.depends_on_id).where(among(dependencies.c.dependent_id, chunk)),
-                select(dependencies.c.depends_on_id)
-                .join(runs, runs.c.id == dependencies.c.dependent_id)
-                .where(among(runs.c.batch, chunk)),
-                select(batches.c.id).where(among(batches.c.parent, chunk)),
-            ):
-                next_frontier |= set(connection.execute(query).scalars())
-        frontier = next_frontier - seen
+    def _step(self, ids: Iterable[str]) -> set[str]:
+        return {target for source in ids for target in self._edges.get(source, ())}
 
 
 def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:
@@ -235,7 +268,8 @@ def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:
 
 # Compensations in a run's ancestors and descendants
 
-_RUNS = select(*runs.c["id", "parent", "replay_of", "replayed_as", "idempotency_key", "deduplication_key"])
+_LINKS = ("parent", "replay_of", "replayed_as")
+_RUNS = select(*runs.c["id", *_LINKS, "idempotency_key", "deduplication_key"])
 
 
 def has_role(roles: Collection[Role]) -> ColumnElement[bool]:
@@ -245,52 +279,72 @@ def has_role(roles: Collection[Role]) -> ColumnElement[bool]:
 
 
 def find_compensated_descendants(
-    connection: Connection, run_id: str, roles: Collection[Role] = RESPONSE_ROLES
-) -> dict[str, str]:
-    """Map each child whose keys derive from the run's to a run in its subtree with these roles."""
-    found: dict[str, str] = {}
-    level = {run_id: ""}
+    connection: Connection, run_ids: Collection[str], roles: Collection[Role] = RESPONSE_ROLES
+) -> dict[str, dict[str, str]]:
+    """Per run, map each child whose keys derive from the run's to a run in its subtree with these roles."""
+    found: dict[str, dict[str, str]] = {run_id: {} for run_id in run_ids}
+    query = select(runs.c.id, runs.c.parent, has_role(roles).label("has_role"))
+    query = query.where(runs.c.parent.is_not(None), runs.c.idempotency_key.startswith(GENERATED_KEY))
+    level = {run_id: (run_id, "") for run_id in run_ids}  # The root and the child that lead to each run.
     while level:
-        is_child = among(runs.c.parent, level), runs.c.parent.is_not(None)
-        query = select(runs.c.id, runs.c.parent, has_role(roles).label("has_role")).where(*is_child)
-        rows = connection.execute(query.where(runs.c.idempotency_key.startswith(GENERATED_KEY))).all()
-        level = {row.id: level[row.parent] or row.id for row in rows if row.id != run_id}
-        found |= {level[row.id]: row.id for row in rows if row.has_role and row.id in level}
+        parents = level
+        level = {}
+        for row in fetch_among(connection, query, runs.c.parent, parents):
+            root, child = parents[row["parent"]]
+            if row["id"] != root:
+                level[row["id"]] = root, child or row["id"]
+                if row["has_role"]:
+                    found[root][child or row["id"]] = row["id"]
     return found
 
 
 class Lineage:
-    """The ancestors and children of runs, cached because siblings are retried in bulk."""
+    """The ancestors and children of runs."""
 
     def __init__(self, context: StoreContext, connection: Connection) -> None:
+        self._context = context
         self._connection = connection
-        self._run = cache(partial(_fetch_run, connection))
-        self._journal = cache(partial(_fetch_journal, context, connection))
+        self._runs: dict[str, Row] = {}
+        self._journals = defaultdict[str, dict[str, Entry]](dict)
+        """The entries by `step_digest` of each run in which a step has responded to an error."""
 
-    def find_compensated_ancestors(self, run_ids: Sequence[str]) -> dict[str, str]:
+    def find_compensated_ancestors(self, run_ids: Iterable[str]) -> dict[str, str]:
         """Return, by run ID, an ancestor that may have undone what the run relies on."""
-        query = _RUNS.where(among(runs.c.id, run_ids), runs.c.parent.is_not(None))
-        children = self._connection.execute(query).mappings().all()
+        children = fetch_among(self._connection, _RUNS.where(runs.c.parent.is_not(None)), runs.c.id, run_ids)
+        self._load(children)
         return {child["id"]: ancestor for child in children if (ancestor := self._find_ancestor(child))}
 
-    def find_compensating_children(self, run_id: str) -> list[str]:
-        """Return the unsuccessful runs that a run's compensation has dispatched."""
-        query = _RUNS.where(runs.c.parent == run_id, runs.c.state != RunState.SUCCEEDED.value).order_by(runs.c.id)
-        return [
-            child["id"]
-            for child in self._connection.execute(query).mappings().all()
-            if (origin := self._find_origin(run_id, child)) and origin.role in COMPENSATION_ROLES
-        ]
+    def find_compensating_children(self, run_ids: Iterable[str]) -> defaultdict[str, list[str]]:
+        """Return, by run ID, the unsuccessful runs that the run's compensation has dispatched."""
+        query = _RUNS.where(runs.c.parent.is_not(None), runs.c.state != RunState.SUCCEEDED.value).order_by(runs.c.id)
+        children = fetch_among(self._connection, query, runs.c.parent, run_ids)
+        self._load(children)
+        found = defaultdict[str, list[str]](list)
+        for child in children:
+            if (origin := self._find_origin(child["parent"], child)) and origin.role in COMPENSATION_ROLES:
+                found[child["parent"]].append(child["id"])
+        return found
+
+    def _load(self, rows: Sequence[Row]) -> None:
+        """Load the ancestors and replays of these runs, level by level, and their journals."""
+        while ids := {row[link] for row in rows for link in _LINKS if row[link]}.difference(self._runs):
+            rows = fetch_among(self._connection, _RUNS, runs.c.id, ids)
+            self._runs |= {row["id"]: row for row in rows}
+        responded = self._context.fetch_by_id(self._connection, _RUNS.where(has_role(RESPONSE_ROLES)), self._runs)
+        for stored in fetch_among(self._connection, select(steps), steps.c.run_id, responded):
+            row = sanitize_row(steps, self._context.cipher.decrypt_row(stored))[0]
+            digest = step_digest(responded[row["run_id"]]["deduplication_key"] or row["run_id"], row["name"])
+            self._journals[row["run_id"]][digest] = Entry(*(row[name] for name in Entry._fields))
 
     def _find_ancestor(self, child: Row) -> str | None:
         visited: set[str] = set()
-        while child["parent"] and child["id"] not in visited and (parent := self._run(child["parent"])):
+        while child["parent"] and child["id"] not in visited and (parent := self._runs.get(child["parent"])):
             visited.add(child["id"])
             for run in self._follow(parent, "replayed_as").values():
                 origin = self._find_origin(run["id"], child)
                 if origin is not None and origin.role in RESPONSE_ROLES:
                     return None
-                if _may_have_undone(self._journal(run["id"]).values(), origin, self._follow(child, "replay_of")):
+                if _may_have_undone(self._journals[run["id"]].values(), origin, self._follow(child, "replay_of")):
                     return str(run["id"])
             child = parent
         return None
@@ -300,12 +354,12 @@ class Lineage:
         found: dict[str, Row] = {}
         while run is not None and run["id"] not in found:
             found[run["id"]] = run
-            run = run[link] and self._run(run[link])
+            run = run[link] and self._runs.get(run[link])
         return found
 
     def _find_origin(self, parent_id: str, child: Row) -> Entry | None:
         """Return the entry that dispatched a child, if it is known."""
-        journal = self._journal(parent_id)
+        journal = self._journals[parent_id]
         for run in self._follow(child, "replay_of").values():
             digest = (run["idempotency_key"] or "").partition(":")[2].partition(":")[0]
             dispatches = (entry for entry in journal.values() if entry.kind == StepKind.DISPATCH)
@@ -321,18 +375,3 @@ def _may_have_undone(journal: Collection[Entry], origin: Entry | None, child_ids
     if any(entry.role == Role.RAISED and entry.other_run in child_ids for entry in journal):
         return False  # The parent still needs the child.
     return any(entry.role == Role.HANDLED and (origin is None or follows(entry, origin)) for entry in journal)
-
-
-def _fetch_run(connection: Connection, run_id: str) -> Row | None:
-    return connection.execute(_RUNS.where(runs.c.id == run_id)).mappings().first()
-
-
-def _fetch_journal(context: StoreContext, connection: Connection, run_id: str) -> dict[str, Entry]:
-    """Return a run's entries by `step_digest`, or none if no step has responded to an error."""
-    run = connection.execute(_RUNS.where(runs.c.id == run_id, has_role(RESPONSE_ROLES))).first()
-    if run is None:
-        return {}
-    query = select(steps).where(steps.c.run_id == run_id)
-    rows = (sanitize_row(steps, row)[0] for row in context.fetch_all(connection, query))
-    key = run.deduplication_key or run_id
-    return {step_digest(key, row["name"]): Entry(*(row[name] for name in Entry._fields)) for row in rows}

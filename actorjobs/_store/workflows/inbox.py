@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, and_, bindparam, delete, func, insert, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Select, and_, delete, func, insert, or_, select
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
 from actorjobs._model.claims import NextAttempt
@@ -19,14 +19,20 @@ from actorjobs._model.journal import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    update_rows,
+)
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.jobs import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import BATCH_SIZE
-from actorjobs._store.workflows.successors import find_current_holder
+from actorjobs._store.workflows.successors import find_current_holders
 from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, lock_runs, wake_unless_lost
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
@@ -121,7 +127,7 @@ class Inbox(Repository):
     @reads
     def find_by_key(self, connection: Connection, address: RunKey, aliases: Sequence[str]) -> str | None:
         """Return the ID of the run that has the key, if any."""
-        return _find_by_key(self._context, connection, address, aliases)
+        return _find_recipients(self._context, connection, [(address, aliases)])[0]
 
     @reads
     def list_for_run(self, connection: Connection, run_id: str) -> Sequence[MessageRecord]:
@@ -164,30 +170,40 @@ def _row_to_record(row: Row) -> MessageRecord:
     )
 
 
-def _find_by_key(context: StoreContext, connection: Connection, address: RunKey, aliases: Sequence[str]) -> str | None:
-    query = select(runs.c.id).where(
-        runs.c.namespace == context.namespace,
-        runs.c.idempotency_key == address.key,
-        runs.c.tenant == (address.tenant or ""),
-        or_(runs.c.job.in_([address.job, *aliases]), is_other_name(context.namespace, address.job)),
-        or_(runs.c.key_expires_at.is_(None), runs.c.key_expires_at > context.dialect.now_in_sql()),
-    )
-    return max(connection.execute(query).scalars(), default=None)
+def _find_recipients(
+    context: StoreContext, connection: Connection, addresses: Sequence[tuple[str | RunKey, Sequence[str]]]
+) -> list[str | None]:
+    """Return the ID of the run at each address, given the aliases of its job."""
+    jobs = {to.job for to, _ in addresses if isinstance(to, RunKey)}
+    histories = context.jobs.load(connection, jobs) if jobs else {}
+
+    def list_keys(to: RunKey, aliases: Sequence[str]) -> list[KeyRange]:
+        names = {to.job, *aliases, *(histories[to.job].names if to.job in histories else ())}
+        return [KeyRange(to.tenant or "", job, to.key, to.key) for job in names]
+
+    ranges = {key for to, aliases in addresses if isinstance(to, RunKey) for key in list_keys(to, aliases)}
+    holders: dict[tuple[str, ...], str] = {}
+    if ranges:
+        ids = context.dialect.find_by_key(connection, context.namespace, "idempotency_key", ranges, latest=False)
+        is_valid = or_(runs.c.key_expires_at.is_(None), runs.c.key_expires_at > context.dialect.now_in_sql())
+        rows = fetch_among(
+            connection, select(*runs.c["id", "tenant", "job", "idempotency_key"]).where(is_valid), runs.c.id, ids
+        )
+        holders = {(row["tenant"], row["job"], row["idempotency_key"]): row["id"] for row in rows}
+    return [
+        to if isinstance(to, str) else max(holders.get(key[:3], "") for key in list_keys(to, aliases)) or None
+        for to, aliases in addresses
+    ]
 
 
 def _send(
     context: StoreContext, connection: Connection, outgoing: Sequence[Message], *, skip_locked: bool
 ) -> list[Delivery | Exception]:
-    run_ids = [
-        to if isinstance(to := message.recipient, str) else _find_by_key(context, connection, to, message.aliases)
-        for message in outgoing
-    ]
+    run_ids = _find_recipients(context, connection, [(message.recipient, message.aliases) for message in outgoing])
     locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
-    successors = {
-        run_id: holder["id"]
-        for run_id, run in locked.items()
-        if run["replayed_as"] and (holder := find_current_holder(context, connection, run_id, same_payload=True))
-    }
+    replayed = (run_id for run_id, run in locked.items() if run["replayed_as"])
+    holders = find_current_holders(context, connection, replayed, same_payload=True)
+    successors = {run_id: holder["id"] for run_id, holder in holders.items()}
     if successors:
         run_ids = [successors.get(run_id or "", run_id) for run_id in run_ids]
         locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
@@ -312,18 +328,18 @@ def adopt_messages(context: StoreContext, connection: Connection, run_ids: Colle
     locked, _ = lock_runs(context, connection, {row["recipient_id"] for row in rows}, skip_locked=False)
     keys = _find_keys(context, connection, locked, [row["key"] for row in rows if row["key"]])
     adopted: list[Row] = []
+    repeated: list[Row] = []
     for row in rows:
         if row["key"] and (row["recipient_id"], row["key"]) in keys:
-            connection.execute(delete(messages).where(messages.c.id == row["id"]))
+            repeated.append({"id": row["id"]})
         else:
             keys.add((row["recipient_id"], row["key"]))
             adopted.append(row)
-    if adopted:
-        statement = update(messages).where(messages.c.id == bindparam("of_message"))
-        connection.execute(
-            statement.values(recipient_id=bindparam("to_run"), run_key=None, expires_at=None),
-            [{"of_message": row["id"], "to_run": row["recipient_id"]} for row in adopted],
-        )
+    delete_rows(connection, messages, repeated)
+    cleared = {"run_key": None, "expires_at": None}
+    update_rows(
+        connection, messages, (({"id": row["id"]}, {"recipient_id": row["recipient_id"], **cleared}) for row in adopted)
+    )
     return _wake_recipients(context, connection, adopted, locked, context.now(connection))
 
 

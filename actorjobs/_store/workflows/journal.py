@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, exists, func, insert, select, update
+from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
@@ -29,11 +29,18 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import (
     Repository,
     StoreContext,
+    build_events,
     fence_conditions,
     reads,
-    record_event,
+    record_events,
     sanitize_text,
     writes,
+)
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    update_rows,
+    update_runs,
 )
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_RUN, attempts, messages, runs, steps, waits
@@ -44,7 +51,7 @@ from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.workflows.rewind import load_recovery
-from actorjobs._store.workflows.waits import WaitGroup, find_deadlock, unregister
+from actorjobs._store.workflows.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
 from actorjobs.errors import EncryptionKeyMissing
 
@@ -64,7 +71,6 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
 
 _ENTRIES = select(steps.c.run_id, *map(_loaded_column, Entry._fields)).where(among(steps.c.run_id))
 _FINAL_ENTRIES = _ENTRIES.where(steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING)
-_OWN_FINAL_ENTRIES = _FINAL_ENTRIES.where(steps.c.attempt == bindparam("attempt"))
 _CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
 _LAST_WRITER = select(func.max(steps.c.attempt)).where(steps.c.run_id == runs.c.id).correlate(runs).scalar_subquery()
 _WAS_INTERRUPTED = exists().where(
@@ -107,11 +113,17 @@ class JournalStore(Repository):
     @reads
     def reload(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> Sequence[Entry]:
         """Return the outcome that each attempt has committed for an entry, or else the entry."""
-        entries: list[Entry] = []
-        for fence, entry in items:
-            parameters = {"ids": [fence.run_id], "names": [entry.name], "attempt": fence.attempt}
-            entries += self._read_entries(connection, _OWN_FINAL_ENTRIES, parameters)[fence.run_id] or [entry]
-        return entries
+        parameters = {"ids": [fence.run_id for fence, _ in items], "names": list({entry.name for _, entry in items})}
+        writers = _FINAL_ENTRIES.with_only_columns(*steps.c["run_id", "name", "attempt"])
+        written = set(map(tuple, connection.execute(writers, parameters)))
+        entries = self._read_entries(connection, _FINAL_ENTRIES, parameters) if written else {}
+        final = {(run_id, entry.name): entry for run_id, own in entries.items() for entry in own}
+        return [
+            final.get((fence.run_id, entry.name), entry)
+            if (fence.run_id, entry.name, fence.attempt) in written
+            else entry
+            for fence, entry in items
+        ]
 
     @reads
     def exist(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
@@ -213,15 +225,13 @@ class JournalStore(Repository):
         locked, skipped = lock_runs(
             self._context, connection, {fence.run_id for fence, _ in requests}, skip_locked=True
         )
-        rows = [
-            {"of_run": fence.run_id, "of_entry": name, "role": role and str(role)}
+        changes = {
+            (fence.run_id, name): ({"run_id": fence.run_id, "name": name}, {"role": role and str(role)})
             for fence, roles in requests
             if _is_owned(fence, locked)
             for name, role in roles.items()
-        ]
-        if rows:
-            is_entry = steps.c.run_id == bindparam("of_run"), steps.c.name == bindparam("of_entry")
-            connection.execute(update(steps).where(*is_entry), rows)
+        }
+        update_rows(connection, steps, changes.values())
         return [RowLocked() if fence.run_id in skipped else _is_owned(fence, locked) for fence, _ in requests]
 
     @writes
@@ -294,17 +304,23 @@ class JournalStore(Repository):
                 results[fence, name] = error
         group.write()
         self._save(connection, changed)
+        pending = {key for key, result in results.items() if isinstance(result, Entry) and result.state == PENDING}
+        waiting = {
+            (fence.run_id, wait.entry.name): (locked[fence.run_id]["order_key"], wait.runs)
+            for fence, wait in owned
+            if (fence, wait.entry.name) in pending and not wait.messages
+        }
+        deadlocks = find_deadlocks(context, connection, waiting)
+        unregister(connection, list(deadlocks))  # A retry must check again instead of trusting the registration.
 
         def respond(fence: Fence, wait: Wait) -> WaitResult | Exception | None:
             result = results.get((fence, wait.entry.name), RowLocked() if fence.run_id in skipped else None)
             if not isinstance(result, Entry):
                 return result
             run = locked[fence.run_id]
-            awaited = wait.runs if result.state == PENDING and not wait.messages else ()
-            deadlock = find_deadlock(context, connection, run["order_key"], awaited)
-            if deadlock is not None:  # A retry must check again instead of trusting the registration.
-                unregister(connection, [(fence.run_id, result.name)])
-            return WaitResult(result, run["cancel_requested_at"] is not None, deadlock)
+            return WaitResult(
+                result, run["cancel_requested_at"] is not None, deadlocks.get((fence.run_id, result.name))
+            )
 
         return [respond(fence, wait) for fence, wait in requests]
 
@@ -391,42 +407,50 @@ class SuspensionHook:
         waiting = [run_id for (run_id, _), item in by_attempt.items() if item.suspension and item.suspension.awaits]
         ready = set(find_ready_waits(connection, waiting)) if waiting else set[tuple[str, str]]()
         woken: list[str] = []
+        continued: list[tuple[Row, Row]] = []
         for run in connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]}).mappings().all():
             settlement = by_attempt.get((run["id"], run["attempt"]))
             suspension = None if settlement is None else settlement.suspension
             if settlement is None or suspension is None or run["state"] != settlement.decision.state:
                 continue  # The settlement was stale.
             if suspension.payload is not None:
-                self._start_generation(connection, run, settlement.claim.job, suspension.payload, suspension.version)
+                payload = self._context.cipher.encrypt(settlement.claim.job, run["id"], suspension.payload, "payload")
+                continued.append((run, {"payload": payload, "version": suspension.version}))
             is_canceled = run["cancel_requested_at"] is not None and not suspension.knows_cancel
             if is_canceled or any((run["id"], name) in ready for name in suspension.awaits):
                 woken.append(run["id"])
+        if continued:
+            _start_generations(connection, continued, self._context.now(connection))
         if woken:
             due = {"state": RunState.QUEUED.value, "available_at": self._context.now(connection)}
             connection.execute(update(runs).where(among(runs.c.id, woken)).values(due))
         return woken
 
-    def _start_generation(self, connection: Connection, run: Row, job: str, payload: str, version: int) -> None:
-        run_id = run["id"]
-        now = self._context.now(connection)
+
+def _start_generations(connection: Connection, continued: Sequence[tuple[Row, Row]], now: datetime) -> None:
+    """Clear the journals of runs, and give each run its new payload and version."""
+    if first := [run["id"] for run, _ in continued if run["generation"] == 1]:
+        keyed = update(runs).where(among(runs.c.id, first), runs.c.idempotency_key.is_not(None))
+        connection.execute(keyed.values(first_payload=runs.c.payload, first_version=runs.c.version))
+    values: dict[str, Row] = {}
+    history: list[list[Row]] = []
+    for run, content in continued:
         generation = run["generation"] + 1
-        if run["generation"] == 1:
-            keyed = update(runs).where(runs.c.id == run_id, runs.c.idempotency_key.is_not(None))
-            connection.execute(keyed.values(first_payload=runs.c.payload, first_version=runs.c.version))
-        values = {
-            "payload": self._context.cipher.encrypt(job, run_id, payload, "payload"),
-            "version": version,
+        values[run["id"]] = {
+            **content,
             "generation": generation,
             "continued_at": now,
             "failures": 0,
             # The steps of the new generation have the same names, but must get new idempotency keys.
-            "deduplication_key": f"{run_id}.{generation}",
+            "deduplication_key": f"{run['id']}.{generation}",
         }
-        connection.execute(update(runs).where(runs.c.id == run_id).values(values))
-        for table in (steps, waits):
-            connection.execute(delete(table).where(table.c.run_id == run_id))
-        is_old = messages.c.recipient_id == run_id, messages.c.state != PENDING, messages.c.expires_at.is_(None)
-        connection.execute(delete(messages).where(*is_old, messages.c.key.is_(None)))
-        only_key = {"value": "", "received_by": None, "expires_at": now + KEY_RETENTION}
-        connection.execute(update(messages).where(*is_old).values(only_key))
-        record_event(connection, [run], "continued", RunState.SCHEDULED, now, generation=str(generation))
+        history.append(build_events([run], "continued", RunState.SCHEDULED, now, generation=str(generation)))
+    update_runs(connection, values)
+    for table in (steps, waits):
+        delete_rows(connection, table, ({"run_id": run_id} for run_id in values))
+    query = select(messages.c.id, messages.c.key).where(messages.c.state != PENDING, messages.c.expires_at.is_(None))
+    old = fetch_among(connection, query, messages.c.recipient_id, values)
+    delete_rows(connection, messages, ({"id": row["id"]} for row in old if row["key"] is None))
+    only_key = {"value": "", "received_by": None, "expires_at": now + KEY_RETENTION}
+    update_rows(connection, messages, (({"id": row["id"]}, only_key) for row in old if row["key"] is not None))
+    record_events(connection, history)

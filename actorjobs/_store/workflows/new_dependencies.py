@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 
 import orjson
@@ -12,16 +12,20 @@ from sqlalchemy import Connection, insert, select
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, is_run_id, parse_batch_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import (
+    insert_rows,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
-from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.versions.keys import same_job_and_tenant
+from actorjobs._store.versions.keys import fetch_holders
 from actorjobs._store.versions.results import find_source_versions
 from actorjobs._store.workflows.batches import check_batches_open
-from actorjobs._store.workflows.graph import find_transitive_dependents
-from actorjobs._store.workflows.successors import add_to_batch, find_current_holder
-from actorjobs._store.workflows.uniqueness import find_duplicate
+from actorjobs._store.workflows.graph import Upstream, find_dependents
+from actorjobs._store.workflows.successors import (
+    add_to_batches,
+    find_current_holders,
+)
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStateConflict
 
 
@@ -63,9 +67,21 @@ def check_dependencies(
     for envelope in envelopes if external_ids else ():
         if envelope.batch is not None:
             upstream_by_batch[envelope.batch] |= external_ids.intersection(after.id for after in envelope.after)
-    dependents_by_batch = {
-        batch: find_transitive_dependents(connection, batch, ids) for batch, ids in upstream_by_batch.items() if ids
+    late = {
+        index: envelope
+        for index, envelope in enumerate(envelopes)
+        if envelope.batch and parse_batch_id(envelope.batch) in closed
     }
+    # Code that refills a closed batch may repeat the dispatches that are already in it.
+    repeated = _find_in_batch(context, connection, late) if late else set[int]()
+    holders = _find_key_holders(
+        context, connection, {index: envelope for index, envelope in enumerate(envelopes) if envelope.after}
+    )
+    upstream = Upstream(
+        connection,
+        {after.id for index in holders for after in envelopes[index].after}.union(*upstream_by_batch.values()),
+    )
+    dependents_by_batch = {batch: upstream.find_dependents(batch, ids) for batch, ids in upstream_by_batch.items()}
     errors: dict[int, ActorJobsError] = {}
     cycle = _find_cycle(envelopes)
     stale = _find_stale_replays(connection, envelopes)
@@ -88,25 +104,17 @@ def check_dependencies(
             message = f"after= would create a dependency cycle in which no run could start: {' after '.join(cycle)}."
             errors[index] = InvalidOption(message)
         elif envelope.batch is not None and (error := closed.get(parse_batch_id(envelope.batch))) is not None:
-            existing = _find_key_holder(context, connection, envelope) or _find_unique_holder(
-                context, connection, envelope
-            )
-            # Code that refills a closed batch may repeat the dispatches that are already in it.
-            if existing is None or not _is_in_batch(connection, existing, envelope.batch):
+            if index not in repeated:
                 errors[index] = error
         elif unknown := [after.id for after in envelope.after if after.id in missing]:
             message = f"after= refers to run or batch {unknown[0]!r}, which does not exist or is not committed yet."
             errors[index] = RunNotFound(message)
-        elif envelope.after and envelope.idempotency_key is not None:
-            old = _find_key_holder(context, connection, envelope)
-            if old is not None and find_transitive_dependents(
-                connection, old["id"], [after.id for after in envelope.after]
-            ):
-                message = (
-                    f"after= would create a dependency cycle: it refers to a dependent of run {old['id']}, "
-                    "which this run would replace."
-                )
-                errors[index] = InvalidOption(message)
+        elif index in holders and holders[index]["id"] in upstream.walk(after.id for after in envelope.after):
+            message = (
+                f"after= would create a dependency cycle: it refers to a dependent of run {holders[index]['id']}, "
+                "which this run would replace."
+            )
+            errors[index] = InvalidOption(message)
     return errors
 
 
@@ -143,29 +151,31 @@ def _find_stale_replays(connection: Connection, envelopes: Sequence[Envelope]) -
     return stale
 
 
-def _find_key_holder(context: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
-    """Return the run that holds the envelope's idempotency key, or its successor."""
-    if envelope.idempotency_key is None:
-        return None
-    query = select(runs.c.id).where(
-        *same_job_and_tenant(context, envelope), runs.c.idempotency_key == envelope.idempotency_key
-    )
-    run_id = connection.execute(query).scalar()
-    return None if run_id is None else find_current_holder(context, connection, run_id)
+def _find_key_holders(
+    context: StoreContext, connection: Connection, envelopes: Mapping[int, Envelope]
+) -> dict[int, Row]:
+    """Return the runs that hold the envelopes' idempotency keys, or their successors."""
+    keys = {index: (envelope, {"idempotency_key": envelope.idempotency_key}) for index, envelope in envelopes.items()}
+    holders = fetch_holders(context, connection, "idempotency_key", keys)
+    current = find_current_holders(context, connection, (row["id"] for row in holders.values()))
+    return {index: current[row["id"]] for index, row in holders.items() if row["id"] in current}
 
 
-def _find_unique_holder(context: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
-    """Return the run that currently holds the envelope's unique key."""
-    digest = digest_at(unique_digest(envelope), envelope.unique, context.now(connection))
-    return find_duplicate(context, connection, (envelope, {"unique_digest": digest}), lock=False) if digest else None
-
-
-def _is_in_batch(connection: Connection, run: Row, batch: str) -> bool:
-    """Return `True` if a run was created in the batch or was adopted by it."""
-    adoption = select(dependencies.c.depends_on_id).where(
-        dependencies.c.depends_on_id == run["id"], dependencies.c.dependent_id == parse_batch_id(batch)
-    )
-    return run["batch"] == batch or connection.execute(adoption).first() is not None
+def _find_in_batch(context: StoreContext, connection: Connection, envelopes: Mapping[int, Envelope]) -> set[int]:
+    """Return the positions of the envelopes whose key belongs to a run that their batch has or has adopted."""
+    holders = _find_key_holders(context, connection, envelopes)
+    digests = {
+        index: (envelope, {"unique_digest": unique_digest(envelope)})
+        for index, envelope in envelopes.items()
+        if index not in holders
+    }
+    holders |= fetch_holders(context, connection, "unique_digest", digests, ["batch"], latest=True)
+    dependents = find_dependents(connection, (run["id"] for run in holders.values()))
+    return {
+        index
+        for index, run in holders.items()
+        if (batch := envelopes[index].batch or "") == run["batch"] or parse_batch_id(batch) in dependents[run["id"]]
+    }
 
 
 def _find_cycle(envelopes: Sequence[Envelope]) -> Sequence[str]:
@@ -208,8 +218,8 @@ def record_dependencies(
     ids = {envelope.id: result.run_id for envelope, result in accepted}
     external_ids = {after.id for envelope, _ in accepted for after in envelope.after} - ids.keys()
     replaced = select(runs.c.id).where(runs.c.id.in_(external_ids), runs.c.replayed_as.is_not(None))
-    for run_id in connection.execute(replaced).scalars().all() if external_ids else ():
-        ids[run_id] = (find_current_holder(context, connection, run_id) or {"id": run_id})["id"]
+    holders = find_current_holders(context, connection, connection.scalars(replaced) if external_ids else ())
+    ids |= {run_id: holder["id"] for run_id, holder in holders.items()}
     input_fields: dict[tuple[str, str], str | None] = {
         (ids.get(after.id, after.id), result.run_id): None
         if after.input_fields is None
@@ -229,7 +239,8 @@ def record_dependencies(
             }
             for (depends_on_id, run_id), fields in input_fields.items()
         ]
-        connection.execute(insert(dependencies), rows)
-    for envelope, result in accepted:
-        if envelope.batch is not None and result.existing:
-            add_to_batch(context, connection, envelope.batch, result.run_id)
+        insert_rows(connection, insert(dependencies), rows)
+    if adopted := [
+        (envelope.batch, result.run_id) for envelope, result in accepted if envelope.batch and result.existing
+    ]:
+        add_to_batches(context, connection, adopted)

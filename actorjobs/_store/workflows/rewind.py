@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, bindparam, case, delete, insert, select, update
+from sqlalchemy import ColumnElement, Connection, insert, select, update
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import (
@@ -29,6 +31,13 @@ from actorjobs._model.journal import (
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    insert_rows,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
@@ -36,7 +45,7 @@ from actorjobs._store.workflows.batches import detach_batches
 from actorjobs._store.workflows.graph import Lineage, find_compensated_descendants, find_journaled, has_role
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
 from actorjobs._store.workflows.streams import copy_stream
-from actorjobs._store.workflows.successors import find_current_holder
+from actorjobs._store.workflows.successors import find_current_holders
 from actorjobs._store.workflows.waits import unregister
 from actorjobs.errors import InvalidOption, RunStateConflict
 
@@ -60,47 +69,61 @@ class _Position(NamedTuple):
     seq: int
     branch: str
     role: str | None
+    due_at: datetime | None
+    at: datetime
 
 
 class _Plan(NamedTuple):
     """The entries to delete, and those to make pending again."""
 
     removed: Sequence[_Position]
-    reopened: Collection[str]
+    reopened: Sequence[_Position]
 
 
 def load_recovery(context: StoreContext, connection: Connection, run_id: str) -> Recovery:
     """Return the ways in which a run may be recovered."""
     ancestor = Lineage(context, connection).find_compensated_ancestors([run_id]).get(run_id)
-    return _load_recovery(context, connection, run_id, ancestor)
+    return _Recoveries(context, connection, [run_id]).decide(run_id, ancestor)
 
 
-def _load_recovery(
-    context: StoreContext, connection: Connection, run_id: str, ancestor: str | None, retried: Collection[str] = ()
-) -> Recovery:
-    """Decide a run's recovery, given its compensated ancestor and the runs that are retried with it."""
-    if not find_journaled(connection, [run_id]):
-        return decide_recovery([], ancestor=ancestor)
-    columns = steps.c["name", "kind", "state", "role", "other_run"]
-    query = select(*columns).where(steps.c.run_id == run_id, steps.c.role.is_not(None)).order_by(steps.c.seq)
-    entries = [Entry(**sanitize_row(steps, row)[0]) for row in connection.execute(query).mappings()]
+class _Recoveries:
+    """The facts that decide how runs may be recovered."""
 
-    def find_failed(run_ids: Iterable[str]) -> str | None:
-        holders = (  # A run that was deleted cannot succeed either.
-            find_current_holder(context, connection, other_id) or {"id": other_id, "state": RunState.CANCELED}
-            for other_id in run_ids
+    def __init__(self, context: StoreContext, connection: Connection, run_ids: Collection[str]) -> None:
+        self.journaled = find_journaled(connection, run_ids)
+        self._entries = defaultdict[str, list[Entry]](list)
+        self._raised = defaultdict[str, list[str]](list)
+        fields = ("name", "kind", "state", "role", "other_run")
+        query = select(*steps.c["run_id", *fields]).where(steps.c.role.is_not(None)).order_by(steps.c.seq)
+        rows = [sanitize_row(steps, row)[0] for row in fetch_among(connection, query, steps.c.run_id, self.journaled)]
+        for row in rows:
+            self._entries[row["run_id"]].append(Entry(**{name: row[name] for name in fields}))
+            if row["role"] == Role.RAISED and row["other_run"]:
+                self._raised[row["run_id"]].append(row["other_run"])
+        compensated = {row["run_id"] for row in rows if row["role"] in COMPENSATION_ROLES}
+        self._compensating = Lineage(context, connection).find_compensating_children(compensated)
+        self._holders = find_current_holders(
+            context, connection, chain(*self._raised.values(), *self._compensating.values())
         )
-        return next((run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried), None)
+        self._descendants = find_compensated_descendants(connection, self.journaled)
 
-    has_compensation = any(entry.role in COMPENSATION_ROLES for entry in entries)
-    compensating = Lineage(context, connection).find_compensating_children(run_id) if has_compensation else []
-    return decide_recovery(
-        entries,
-        failed_run=find_failed(entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run),
-        failed_compensation=find_failed(compensating),
-        descendant=min(find_compensated_descendants(connection, run_id).values(), default=None),
-        ancestor=ancestor,
-    )
+    def decide(self, run_id: str, ancestor: str | None, retried: Collection[str] = ()) -> Recovery:
+        """Decide a run's recovery, given its compensated ancestor and the runs that are retried with it."""
+        if run_id not in self.journaled:
+            return decide_recovery([], ancestor=ancestor)
+
+        def find_failed(run_ids: Iterable[str]) -> str | None:
+            # A run that was deleted cannot succeed either.
+            holders = (self._holders.get(other) or {"id": other, "state": RunState.CANCELED} for other in run_ids)
+            return next((run["id"] for run in holders if run["state"] in REOPENABLE and run["id"] not in retried), None)
+
+        return decide_recovery(
+            self._entries[run_id],
+            failed_run=find_failed(self._raised[run_id]),
+            failed_compensation=find_failed(self._compensating[run_id]),
+            descendant=min(self._descendants[run_id].values(), default=None),
+            ancestor=ancestor,
+        )
 
 
 def guards_undone_keys() -> ColumnElement[bool]:
@@ -121,9 +144,10 @@ def check_retries(
     errors: dict[str, RunStateConflict] = {}
     retried = set(run_ids)
     ancestors = Lineage(context, connection).find_compensated_ancestors(run_ids)
+    recoveries = _Recoveries(context, connection, run_ids)
     # Children come before their parents.
-    for run_id in sorted({*find_journaled(connection, run_ids), *ancestors}, reverse=True):
-        recovery = _load_recovery(context, connection, run_id, ancestors.get(run_id), retried)
+    for run_id in sorted({*recoveries.journaled, *ancestors}, reverse=True):
+        recovery = recoveries.decide(run_id, ancestors.get(run_id), retried)
         removed = () if from_step is None else _plan(connection, run_id, from_step).removed
         if not recovery.allows_retry(from_step):
             advice = recovery.advice
@@ -141,40 +165,62 @@ class ReplayRefused(RunStateConflict):
     """The journal of a run forbids a replay. Unlike a lost race, a bulk replay reports it."""
 
 
-def plan_replay(
-    context: StoreContext, connection: Connection, run_id: str, successor: Envelope, *, is_key_expired: bool
-) -> str | None:
-    """Return the `deduplication_key` for a run's successor, or `None` to keep the usual key.
+class Succession(NamedTuple):
+    """A run, and the dispatch that would repeat it."""
 
-    The latest of the run's earlier successors decides, because it has used the same keys.
+    run_id: str
+    successor: Envelope
+    is_key_expired: bool = False
 
-    Raises:
-        ReplayRefused: The successor would ignore a compensation.
+
+def plan_replays(
+    context: StoreContext, connection: Connection, successions: Mapping[int, Succession]
+) -> dict[int, str | ReplayRefused | None]:
+    """Lock runs, and choose the `deduplication_key` of each one's successor.
+
+    The latest of a run's earlier successors decides, because it has used the same keys.
+
+    Returns:
+        For each existing run, the key, `None` to keep the usual key, or an error if the
+            successor would ignore a compensation.
     """
-    holder = find_current_holder(context, connection, run_id, same_payload=True, lock=True)
-    if holder is None:
-        return None
-    last_id = holder["id"]
-    is_replay = successor.replay_of is not None
+    run_ids = {succession.run_id for succession in successions.values()}
+    holders = find_current_holders(context, connection, run_ids, same_payload=True, lock=True)
+    last_ids = {holder["id"] for holder in holders.values()}
     # A dispatch is a new request, which may come from an ancestor that is starting over.
-    has_ancestors = is_replay and successor.parent is not None
-    ancestors = Lineage(context, connection).find_compensated_ancestors([run_id]) if has_ancestors else {}
-    recovery = _load_recovery(context, connection, last_id, ancestors.get(run_id))
+    children = {index: run_id for index, (run_id, new, _) in successions.items() if new.replay_of and new.parent}
+    ancestors = Lineage(context, connection).find_compensated_ancestors(children.values())
+    recoveries = _Recoveries(context, connection, last_ids)
+    rows = context.fetch_by_id(
+        connection, select(runs.c.id, runs.c.deduplication_key), {*holders, *last_ids}, latest=True
+    )
+    keys = {run_id: row["deduplication_key"] or "" for run_id, row in rows.items()}
+    plans: dict[int, str | ReplayRefused | None] = {}
+    for index, succession in successions.items():
+        if holder := holders.get(succession.run_id):
+            recovery = recoveries.decide(holder["id"], ancestors.get(succession.run_id) if index in children else None)
+            plans[index] = _plan_replay(connection, succession, holder["id"], recovery, keys)
+    return plans
+
+
+def _plan_replay(
+    connection: Connection, succession: Succession, last_id: str, recovery: Recovery, keys: Mapping[str, str]
+) -> str | ReplayRefused | None:
+    run_id, successor, is_key_expired = succession
+    is_replay = successor.replay_of is not None
     if not recovery.can_replay:
-        raise ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
+        return ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
     # The "compensation" may have been only an alert, so repeating every effect takes a deliberate decision.
     if recovery.starts_over and not (is_key_expired or (is_replay and successor.replay_if is None)):
-        raise ReplayRefused(f"Run {last_id} must be replayed individually. {recovery.advice}")
+        return ReplayRefused(f"Run {last_id} must be replayed individually. {recovery.advice}")
     from_step = successor.replay_from
-    query = select(runs.c.id, runs.c.deduplication_key).where(among(runs.c.id, [run_id, last_id]))
-    keys: dict[str, str] = {row.id: row.deduplication_key or "" for row in connection.execute(query)}
     key = f"{last_id}{_RENEWED}" if recovery.starts_over else keys[last_id]
     if not key.endswith(_RENEWED):
         return None
     if from_step is not None and key != keys[run_id]:
         names = connection.execute(select(steps.c.name).where(steps.c.run_id == run_id)).all()
         if len(_plan(connection, run_id, from_step).removed) < len(names):
-            raise ReplayRefused(
+            return ReplayRefused(
                 f"Run {run_id} cannot be replayed from step {from_step!r}, because a compensation may have undone "
                 "the earlier steps. Replay it from the beginning."
             )
@@ -186,12 +232,25 @@ def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
     failed = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and row["cancel_requested_at"]}
     is_waiting = steps.c.state == StepState.PENDING.value
     query = select(steps.c.run_id).where(among(steps.c.run_id, failed), is_waiting | _IS_COMPENSATION).distinct()
-    for run_id in connection.execute(query).scalars().all() if failed else ():
-        requested_at = failed[run_id]["cancel_requested_at"]
-        connection.execute(update(runs).where(runs.c.id == run_id).values(cancel_requested_at=requested_at))
+    run_ids = connection.scalars(query) if failed else ()
+    update_runs(
+        connection, {run_id: {"cancel_requested_at": failed[run_id]["cancel_requested_at"]} for run_id in run_ids}
+    )
+
+
+def _load_journals(connection: Connection, run_ids: Iterable[str]) -> Mapping[str, list[_Position]]:
+    journals = defaultdict[str, list[_Position]](list)
+    for stored in fetch_among(connection, select(*steps.c["run_id", *_Position._fields]), steps.c.run_id, run_ids):
+        row = sanitize_row(steps, stored)[0]
+        journals[row["run_id"]].append(_Position(*(row[name] for name in _Position._fields)))
+    return journals
 
 
 def _plan(connection: Connection, run_id: str, from_step: str | None, *, force: bool = False) -> _Plan:
+    return _plan_journal(_load_journals(connection, [run_id])[run_id], run_id, from_step, force=force)
+
+
+def _plan_journal(journal: list[_Position], run_id: str, from_step: str | None, *, force: bool = False) -> _Plan:
     """Decide which entries a retry or a replay repeats.
 
     A failure that the handler has reacted to must stay, because later entries depend on
@@ -200,8 +259,6 @@ def _plan(connection: Connection, run_id: str, from_step: str | None, *, force: 
     Raises:
         InvalidOption: The run has no entry named `from_step`.
     """
-    rows = connection.execute(select(*steps.c[*_Position._fields]).where(steps.c.run_id == run_id)).mappings()
-    journal = [_Position(**sanitize_row(steps, row)[0]) for row in rows]
     start = next((entry for entry in journal if entry.name == from_step), None)
     if from_step is not None and start is None:
         raise InvalidOption(f"Run {run_id} has no step {from_step!r}. Use `actorjobs runs show {run_id}` to list them.")
@@ -230,12 +287,12 @@ def _plan(connection: Connection, run_id: str, from_step: str | None, *, force: 
             return entry.role in COMPENSATION_ROLES
         return entry.state == StepState.FAILED or not any(are_concurrent(entry.branch, other) for other in compensated)
 
-    reopened: set[str] = set()
+    reopened: list[_Position] = []
     for entry in filter(is_repeated, kept):
         if entry.kind == StepKind.WAIT:  # It gets a new timeout.
             removed.append(entry)
         else:
-            reopened.add(entry.name)
+            reopened.append(entry)
     return _Plan(removed, reopened)
 
 
@@ -243,8 +300,9 @@ def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
     """Reopen the entries whose failures, cancellations, or timeouts ended these runs."""
     is_setback = steps.c.state.in_(_UNSUCCESSFUL) | steps.c.role.is_not(None)
     query = select(steps.c.run_id).where(among(steps.c.run_id, run_ids), is_setback).distinct()
-    for run_id in connection.execute(query).scalars().all():
-        rewind(connection, run_id, None)
+    journals = _load_journals(connection, connection.scalars(query))
+    # These plans remove only waits, which have no keys to release.
+    _apply_plans(connection, {run_id: _plan_journal(journal, run_id, None) for run_id, journal in journals.items()})
 
 
 def rewind(connection: Connection, run_id: str, from_step: str | None, *, force: bool = False) -> set[str]:
@@ -265,37 +323,33 @@ def rewind(connection: Connection, run_id: str, from_step: str | None, *, force:
         _clear_responses(connection, run_id, start)
     elif start is not None and start.role in RESPONSE_ROLES:
         # Deleting the entry would also delete the record that the run is compensating.
-        plan = _Plan([entry for entry in plan.removed if entry is not start], {*plan.reopened, start.name})
-    is_entry = steps.c.run_id == run_id, steps.c.name == bindparam("of_entry")
-    if plan.reopened:
-        due_at = case((steps.c.kind == StepKind.SLEEP.value, steps.c.due_at), else_=steps.c.at)
-        reopen = update(steps).where(*is_entry).values({**_REOPENED, "due_at": due_at})
-        connection.execute(reopen, _parameters(plan.reopened))
+        plan = _Plan([entry for entry in plan.removed if entry is not start], [*plan.reopened, start])
     if repeated:
         _release_keys(connection, run_id, repeated, force=force)
-    if not plan.removed:
-        return set()
-    connection.execute(delete(steps).where(*is_entry), _parameters([entry.name for entry in plan.removed]))
-    wait_names = [entry.name for entry in plan.removed if entry.kind == StepKind.WAIT]
-    if wait_names:
-        unregister(connection, [(run_id, name) for name in wait_names])
-        received = update(messages).where(
-            messages.c.recipient_id == run_id, messages.c.received_by == bindparam("of_entry")
-        )
-        connection.execute(received.values(state=PENDING, received_by=None), _parameters(wait_names))
+    _apply_plans(connection, {run_id: plan})
     return {entry.name for entry in plan.removed}
+
+
+def _apply_plans(connection: Connection, plans: Mapping[str, _Plan]) -> None:
+    reopened = [(run_id, entry) for run_id, plan in plans.items() for entry in plan.reopened]
+    update_rows(
+        connection, steps, (({"run_id": run_id, "name": entry.name}, _reopened(entry)) for run_id, entry in reopened)
+    )
+    removed = [(run_id, entry) for run_id, plan in plans.items() for entry in plan.removed]
+    delete_rows(connection, steps, ({"run_id": run_id, "name": entry.name} for run_id, entry in removed))
+    names = [(run_id, entry.name) for run_id, entry in removed if entry.kind == StepKind.WAIT]
+    unregister(connection, names)
+    unread = {"state": PENDING, "received_by": None}
+    update_rows(
+        connection, messages, (({"recipient_id": run_id, "received_by": name}, unread) for run_id, name in names)
+    )
 
 
 def _clear_responses(connection: Connection, run_id: str, start: _Position) -> None:
     """Let the handler bypass the steps before `start` that responded to an error."""
     rows: Any = connection.execute(select(*steps.c["name", "seq", "branch", "role"]).where(steps.c.run_id == run_id))
-    if names := [row.name for row in rows if row.role in RESPONSE_ROLES and follows(start, row)]:
-        statement = update(steps).where(steps.c.run_id == run_id, steps.c.name == bindparam("of_entry"))
-        connection.execute(statement.values(role=None), _parameters(names))
-
-
-def _parameters(names: Collection[str]) -> list[dict[str, str]]:
-    return [{"of_entry": name} for name in names]
+    names = [row.name for row in rows if row.role in RESPONSE_ROLES and follows(start, row)]
+    update_rows(connection, steps, (({"run_id": run_id, "name": name}, {"role": None}) for name in names))
 
 
 def _release_keys(connection: Connection, run_id: str, names: Sequence[str], *, force: bool = False) -> None:
@@ -308,15 +362,15 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str], *, 
         return owner == run_id and effect.partition(":")[0] in digests
 
     children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
-    released = [{"of_run": child_id} for child_id, key in children if is_released(key)]
-    descendants = find_compensated_descendants(connection, run_id, COMPENSATION_ROLES if force else RESPONSE_ROLES)
-    if compensated := [descendants[child["of_run"]] for child in released if child["of_run"] in descendants]:
+    released = [child_id for child_id, key in children if is_released(key)]
+    roles = COMPENSATION_ROLES if force else RESPONSE_ROLES
+    descendants = find_compensated_descendants(connection, [run_id], roles)[run_id]
+    if compensated := [descendants[child_id] for child_id in released if child_id in descendants]:
         raise RunStateConflict(
             f"Run {run_id} cannot repeat run {min(compensated)} with the same keys, because that run may have "
             "compensated. Recover that run, and then retry this one."
         )
-    if released:
-        connection.execute(update(runs).where(runs.c.id == bindparam("of_run")).values(idempotency_key=None), released)
+    update_runs(connection, {child_id: {"idempotency_key": None} for child_id in released})
     of_run = batches.c.namespace == run.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
     created = connection.execute(select(batches.c.id, batches.c.key).where(*of_run))
     if batch_ids := [batch_id for batch_id, key in created if is_released(key)]:
@@ -332,6 +386,7 @@ def copy_journal(context: StoreContext, connection: Connection, from_step: str, 
     """
     plan = _plan(connection, old_id, from_step)
     removed = {entry.name for entry in plan.removed}
+    reopened = {entry.name: _reopened(entry) for entry in plan.reopened}
     replay = context.fetch_run_row(connection, replay_id)
     job = replay["job"]
     copy_stream(context, connection, old_id, replay, removed)
@@ -343,7 +398,7 @@ def copy_journal(context: StoreContext, connection: Connection, from_step: str, 
 
     entries = [
         context.cipher.encrypt_row(job, replay_id, row | {"run_id": replay_id, "attempt": 0})
-        | (_reopened(row) if row["name"] in plan.reopened else {})
+        | reopened.get(row["name"], {})
         for row in read(steps, steps.c.run_id == old_id)
         if row["name"] not in removed
     ]
@@ -359,14 +414,13 @@ def copy_journal(context: StoreContext, connection: Connection, from_step: str, 
         copy |= {"state": PENDING, "received_by": None} if row["received_by"] in removed else {}
         copies.append(context.cipher.encrypt_row(job, copy["id"], copy))
     for table, rows in ((steps, entries), (waits, pins), (messages, copies)):
-        if rows:
-            connection.execute(insert(table), rows)
+        insert_rows(connection, insert(table), rows)
     # The replay has taken over the batches of the original run.
     _release_keys(connection, replay_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
 
 
-def _reopened(row: dict[str, Any]) -> dict[str, Any]:
-    return {**_REOPENED, "due_at": row["due_at" if row["kind"] == StepKind.SLEEP else "at"]}
+def _reopened(entry: _Position) -> dict[str, Any]:
+    return {**_REOPENED, "due_at": entry.due_at if entry.kind == StepKind.SLEEP else entry.at}
 
 
 def end_timers(connection: Connection, run_ids: Sequence[str], due: datetime, *, wake: bool) -> None:

@@ -8,26 +8,33 @@ run to its successor.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, case, delete, or_, select, update
+from sqlalchemy import Connection, case, select, update
 
 from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
-from actorjobs._store.context import StoreContext, record_event, update_run
-from actorjobs._store.limits.positions import is_holder, pass_position
-from actorjobs._store.schema.columns import among, id_text
+from actorjobs._store.context import StoreContext, record_event
+from actorjobs._store.limits.positions import is_holder, pass_positions
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    insert_rows,
+    lock_rows,
+    update_rows,
+    update_runs,
+)
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
-from actorjobs._store.workflows.graph import find_transitive_dependents
+from actorjobs._store.workflows.graph import Upstream, find_dependents
 
-KEY_COLUMNS = tuple(
-    runs.c[name] for name in ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
-)
+KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
+_KEYS = select(*runs.c[KEY_COLUMNS])
 SUPERSEDED = "superseded by a newer run with the same unique key"
 """The reason recorded for a run whose unique key has passed to a newer run.
 
@@ -35,34 +42,38 @@ The newer run may have a different payload. Stored reasons are compared with thi
 """
 
 
-def find_current_holder(
-    context: StoreContext, connection: Connection, run_id: str, *, same_payload: bool = False, lock: bool = False
-) -> Row | None:
-    """Follow the successors of a failed run to the run that now does its work.
+def find_current_holders(
+    context: StoreContext,
+    connection: Connection,
+    run_ids: Iterable[str],
+    *,
+    same_payload: bool = False,
+    lock: bool = False,
+) -> dict[str, Row]:
+    """Follow the successors of failed runs to the runs that now do their work.
 
     With `same_payload`, stop at a superseded run, because its successor may have a
-    different payload. With `lock`, the returned run cannot be given a successor until
+    different payload. With `lock`, the returned runs cannot be given a successor until
     the transaction ends.
 
     Returns:
-        The last successor, the run itself if it has not failed or has no successor, or
-            `None` if the run does not exist.
+        By the ID of each existing run, its last successor, or the run itself if it has
+            not failed or has no successor.
     """
-    visited: dict[str, Row] = {}
-    next_id: str | None = run_id
-    while next_id is not None and next_id not in visited:
-        query = select(*KEY_COLUMNS).where(runs.c.id == next_id)
-        row = (
-            connection.execute(query.with_for_update() if lock else context.dialect.read_latest(query))
-            .mappings()
-            .first()
-        )
-        if row is None:
-            break
-        visited[next_id] = row
-        is_last = RunState(row["state"]) not in REOPENABLE or (same_payload and row["reason"] == SUPERSEDED)
-        next_id = None if is_last else row["replayed_as"]
-    return visited[next(reversed(visited))] if visited else None
+    holders: dict[str, Row] = {}
+    visited: set[tuple[str, str]] = set()
+    pending = {(run_id, run_id) for run_id in run_ids}
+    while pending:
+        visited |= pending
+        rows = context.fetch_by_id(connection, _KEYS, (next_id for _, next_id in pending), lock=lock, latest=True)
+        found = {run_id: rows[next_id] for run_id, next_id in pending if next_id in rows}
+        holders |= found
+        pending = {
+            (run_id, row["replayed_as"])
+            for run_id, row in found.items()
+            if row["replayed_as"] and row["state"] in REOPENABLE and not (same_payload and row["reason"] == SUPERSEDED)
+        } - visited
+    return holders
 
 
 def take_over(context: StoreContext, connection: Connection, successors: Sequence[tuple[str, str]]) -> None:
@@ -74,33 +85,45 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     """
     if not successors:
         return
-    old_ids = [old_id for old_id, _ in successors]
+    new_ids = dict(successors)
     # The lock serializes concurrent replays of a run. One becomes its successor, and the
     # other is an independent run.
-    connection.execute(select(runs.c.id).where(among(runs.c.id, old_ids)).order_by(runs.c.id).with_for_update()).all()
-    conditions = schedules.c.namespace == context.namespace, among(schedules.c.last_run, old_ids)
-    for name, old_id in connection.execute(select(schedules.c.name, schedules.c.last_run).where(*conditions)).all():
-        # `overlap=` must check the run that now does the schedule's work.
-        statement = update(schedules).where(schedules.c.namespace == context.namespace, schedules.c.name == name)
-        connection.execute(statement.values(last_run=dict(successors)[old_id]))
-    failed: list[tuple[Row, Row]] = []
+    holders = find_current_holders(context, connection, new_ids, same_payload=True, lock=True)
+    # `overlap=` must check the run that now does the schedule's work.
+    query = select(schedules.c.name, schedules.c.last_run).where(schedules.c.namespace == context.namespace)
+    scheduled = fetch_among(connection, query, schedules.c.last_run, new_ids)
+    update_rows(
+        connection,
+        schedules,
+        (
+            ({"namespace": context.namespace, "name": row["name"]}, {"last_run": new_ids[row["last_run"]]})
+            for row in scheduled
+        ),
+    )
+    inserted = context.fetch_by_id(connection, _KEYS, (new_id for _, new_id in successors))
+    links: dict[str, Row] = {}
+    failed: dict[str, tuple[Row, str]] = {}
     for old_id, new_id in successors:
-        old = find_current_holder(context, connection, old_id, same_payload=True)
-        new = find_current_holder(context, connection, new_id)
-        if old is not None and new is not None and old["id"] != new_id and RunState(old["state"]) in TERMINAL:
-            update_run(connection, old, replayed_as=new_id)
-            if RunState(old["state"]) in REOPENABLE:
-                failed.append((old, new))
+        old = holders.get(old_id)
+        if old is not None and old["state"] in TERMINAL and old["id"] not in failed and new_id in inserted:
+            links[old["id"]] = {"replayed_as": new_id}
+            if old["state"] in REOPENABLE:
+                failed[old["id"]] = old, new_id
+    update_runs(connection, links)
     # Transfer only after all successors are linked. A transfer restores the dependents that
     # were canceled with the old run, such as later chain links, and a dependent that has its
     # own successor must stay canceled.
-    for old, new in failed:
-        if new["replay_of"] is not None or is_holder(old):
-            pass_position(connection, old, new["id"], context.now(connection))
-        unread = messages.c.recipient_id == old["id"], messages.c.state == MessageState.PENDING.value
-        connection.execute(update(messages).where(*unread).values(recipient_id=new["id"]))
-        transfer_batches(context, connection, old["id"], new["id"])
-        transfer_relations(context, connection, old, new)
+    pairs = list(failed.values())
+    if ordered := [(old, new_id) for old, new_id in pairs if inserted[new_id]["replay_of"] or is_holder(old)]:
+        pass_positions(connection, ordered, context.now(connection))
+    unread = {"state": MessageState.PENDING.value}
+    update_rows(
+        connection,
+        messages,
+        (({"recipient_id": old["id"], **unread}, {"recipient_id": new_id}) for old, new_id in pairs),
+    )
+    transfer_batches(context, connection, {old["id"]: new_id for old, new_id in pairs})
+    transfer_relations(context, connection, pairs)
 
 
 def reopened_values(now: datetime) -> dict[str, Any]:
@@ -157,45 +180,70 @@ def restore_dependents(connection: Connection, ids: Collection[str], now: dateti
             record_event(connection, restored, "reopened", RunState.SCHEDULED, now)
 
 
-def transfer_relations(context: StoreContext, connection: Connection, old: Row, new: Row) -> None:
-    """Make a newly created run take over the batch and dependents of an old run."""
-    if RunState(old["state"]) in REOPENABLE:
-        reopen_batches(connection, [old])
-        restore_dependents(connection, [old["id"]], context.now(connection))
-    is_free = runs.c.id == new["id"], runs.c.batch.is_(None)
-    if old["batch"] and connection.execute(update(runs).where(*is_free).values(batch=old["batch"])).rowcount:
-        old = {**old, "batch": None}
-    substitute(context, connection, old, new)
+def transfer_relations(context: StoreContext, connection: Connection, successors: Sequence[tuple[Row, str]]) -> None:
+    """Make the runs with the paired IDs take over the batches and dependents of old runs."""
+    if failed := [old for old, _ in successors if old["state"] in REOPENABLE]:
+        reopen_batches(connection, failed)
+        restore_dependents(connection, [old["id"] for old in failed], context.now(connection))
+    without_batch = select(runs.c.id).where(runs.c.batch.is_(None))
+    free = {
+        row["id"]
+        for row in lock_rows(connection, without_batch, (new_id for old, new_id in successors if old["batch"]))
+    }
+    # A run can be in only one batch, so `substitute` makes the batches of the other runs adopt it.
+    joined = {new_id: old for old, new_id in reversed(successors) if old["batch"] and new_id in free}
+    update_runs(connection, {new_id: {"batch": old["batch"]} for new_id, old in joined.items()})
+    substitute(
+        context,
+        connection,
+        [({**old, "batch": None} if joined.get(new_id) is old else old, new_id) for old, new_id in successors],
+    )
 
 
-def substitute(context: StoreContext, connection: Connection, old: Row, new: Row) -> None:
-    """Let the run `new`, which may already have existed, also do the work of `old`.
+def substitute(context: StoreContext, connection: Connection, successors: Sequence[tuple[Row, str]]) -> None:
+    """Let the runs with the paired IDs, which may already have existed, do the work of old runs.
 
-    The batch and the dependents of `old` depend on `new` from now on.
+    The batch and the dependents of an old run depend on its successor from now on.
     """
-    update_run(connection, old, replayed_as=new["id"], error_group=None, batch=None)
-    if old["batch"] is not None:
-        add_to_batch(context, connection, old["batch"], new["id"])
-    new_dependents = select(id_text(dependencies.c.dependent_id)).where(dependencies.c.depends_on_id == new["id"])
-    new_batch = select(runs.c.batch).where(runs.c.id == new["id"], runs.c.batch.is_not(None))
-    # A run or batch that already depends on `new` must not get a second dependency on it.
-    already_dependent = connection.execute(new_dependents.union_all(new_batch)).scalars().all()
-    depends_on_old = dependencies.c.depends_on_id == old["id"]
-    if already_dependent:
-        connection.execute(
-            delete(dependencies).where(depends_on_old, dependencies.c.dependent_id.in_(already_dependent))
+    if not successors:
+        return
+    new_ids = {old["id"]: new_id for old, new_id in successors}
+    update_runs(
+        connection,
+        {old_id: {"replayed_as": new_id, "error_group": None, "batch": None} for old_id, new_id in new_ids.items()},
+    )
+    add_to_batches(context, connection, [(old["batch"], new_id) for old, new_id in successors if old["batch"]])
+    dependents = find_dependents(connection, {*new_ids, *new_ids.values()})
+    inheriting = (new_id for old_id, new_id in new_ids.items() if dependents[old_id])
+    for new_id, row in context.fetch_by_id(connection, _KEYS, inheriting).items():
+        dependents[new_id].add(row["batch"])
+    # A run or batch that already depends on a successor must not get a second dependency on it.
+    repeated: list[Row] = []
+    for old_id, new_id in new_ids.items():
+        repeated += (
+            {"depends_on_id": old_id, "dependent_id": other} for other in dependents[old_id] & dependents[new_id]
         )
-    connection.execute(update(dependencies).where(depends_on_old).values(depends_on_id=new["id"]))
+        dependents[new_id] |= dependents[old_id]
+    delete_rows(connection, dependencies, repeated)
+    update_rows(
+        connection,
+        dependencies,
+        (({"depends_on_id": old_id}, {"depends_on_id": new_id}) for old_id, new_id in new_ids.items()),
+    )
 
 
-def add_to_batch(context: StoreContext, connection: Connection, batch: str, run_id: str) -> None:
-    """Make a batch depend on an existing run.
+def add_to_batches(context: StoreContext, connection: Connection, members: Sequence[tuple[str, str]]) -> None:
+    """Make batches depend on existing runs, given as pairs of a batch and a run ID.
 
-    Do nothing if the run is already in the batch or depends on the batch.
+    A run is skipped if it is already in the batch or depends on the batch.
     """
-    batch_id = parse_batch_id(batch)
-    outside_run = select(runs.c.id).where(runs.c.id == run_id, or_(runs.c.batch.is_(None), runs.c.batch != batch_id))
-    is_outside = connection.execute(outside_run).first() is not None
-    if is_outside and not find_transitive_dependents(connection, batch_id, [run_id]):
-        row = {"depends_on_id": run_id, "dependent_id": batch_id, "input_fields": None}
-        connection.execute(context.dialect.insert_or_ignore(dependencies), [row])
+    stored = context.fetch_by_id(connection, _KEYS, (run_id for _, run_id in members))
+    pairs = dict.fromkeys((parse_batch_id(batch), run_id) for batch, run_id in members if run_id in stored)
+    outside = [(batch_id, run_id) for batch_id, run_id in pairs if stored[run_id]["batch"] != batch_id]
+    upstream = Upstream(connection, (run_id for _, run_id in outside))
+    rows: list[Row] = []
+    for batch_id, run_id in outside:
+        if batch_id not in upstream.walk([run_id]):
+            upstream.add(batch_id, run_id)
+            rows.append({"depends_on_id": run_id, "dependent_id": batch_id, "input_fields": None})
+    insert_rows(connection, context.dialect.insert_or_ignore(dependencies), rows)

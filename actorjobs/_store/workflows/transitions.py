@@ -2,35 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, bindparam, select, update
+from sqlalchemy import Connection, select, update
 
-from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import RESPONSE_ROLES
 from actorjobs._model.lifecycle import WAITING, advance
-from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
-from actorjobs._store.context import StoreContext, finished_digest, record_event, sanitize_text
+from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition
+from actorjobs._store.context import (
+    StoreContext,
+    build_events,
+    finished_digest,
+    record_event,
+    record_events,
+    sanitize_text,
+)
 from actorjobs._store.limits.positions import is_holder, pin
+from actorjobs._store.schema.bulk import (
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row
+from actorjobs._store.versions.keys import prepare_keys
 from actorjobs._store.workflows.batches import reopen_batches
 from actorjobs._store.workflows.graph import find_journaled, has_role
 from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
 from actorjobs._store.workflows.uniqueness import (
-    acquire_unique_key,
-    find_holder,
-    prepare_unique_key,
+    acquire_unique_keys,
+    describe_as_dispatch,
     reinstate_superseded,
     reopen_superseded,
 )
 from actorjobs._store.workflows.wakeups import wake
-from actorjobs.errors import DuplicateRun, RunStateConflict
+from actorjobs.errors import DuplicateRun
 
 
 def cancel(
@@ -77,9 +86,15 @@ def cancel(
     return [*({**row, "state": RunState.CANCELED.value} for row in finished), *requested]
 
 
-def fail(connection: Connection, rows: Sequence[Row], now: datetime, reason: str) -> None:
-    """Dead-letter waiting runs that can never start."""
-    _finish(connection, rows, RunState.DEAD_LETTERED, now, reason, None)
+def finish_blocked(
+    connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reasons: Mapping[str, str]
+) -> None:
+    """Cancel or dead-letter blocked runs that can never start, each for its own reason."""
+    if state is RunState.CANCELED:
+        reinstate_superseded(connection, rows)
+    _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
+    update_runs(connection, {row["id"]: {"reason": sanitize_text(reasons[row["id"]])} for row in rows})
+    record_events(connection, (build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
 
 
 def _finish(
@@ -118,15 +133,11 @@ def reopen(
     rows = [row for row in rows if row["id"] not in rejected]
     blocked = _block_dependents(connection, rows, now)
     pin(connection, rows, now)
-    plain = [row for row in rows if row["uniqueness_config"] is None and row["id"] not in blocked]
-    if plain:
-        _change_all(connection, plain, **reopened_values(now))
     unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in blocked]
-    for row in unique:
-        duplicate = reacquire_unique_key(context, connection, row, **reopened_values(now))
-        if duplicate is not None:
-            rejected[row["id"]] = duplicate
+    rejected |= _reacquire_unique_keys(context, connection, unique)
     done = [row for row in rows if row["id"] not in rejected]
+    if unblocked := [row for row in done if row["id"] not in blocked]:
+        _change_all(connection, unblocked, **reopened_values(now))
     if done:
         reopen_batches(connection, done)
         restore_dependents(connection, [row["id"] for row in done], now)
@@ -152,9 +163,10 @@ def find_future_due_times(connection: Connection, rows: Sequence[Row], now: date
 def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
     """Give reopened runs the due times that they had yet to reach, and return their IDs."""
     due_times = find_future_due_times(connection, rows, now)
-    if due_times:
-        restore = update(runs).where(runs.c.id == bindparam("of_run")).values(state=RunState.SCHEDULED.value)
-        connection.execute(restore, [{"of_run": run_id, "available_at": at} for run_id, at in due_times.items()])
+    update_runs(
+        connection,
+        {run_id: {"state": RunState.SCHEDULED.value, "available_at": at} for run_id, at in due_times.items()},
+    )
     return due_times.keys()
 
 
@@ -167,24 +179,16 @@ def reschedule(
         An error by run ID for each run that was not rescheduled, because another run
             holds its unique key.
     """
-    rejected: dict[str, DuplicateRun] = {}
     pin(connection, rows, now)
+    displaced = [row for row in rows if row["uniqueness_config"] is not None and row["unique_digest"] is None]
+    rejected = _reacquire_unique_keys(context, connection, displaced)
     by_state: dict[RunState, list[Row]] = {}
     for row in rows:
-        by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
+        if row["id"] not in rejected:
+            by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
     for state, group in by_state.items():
-        values = {"state": state.value, "available_at": due, "partition_key": "", "seq": runs.c.seq + 1}
-        displaced = [row for row in group if row["uniqueness_config"] is not None and row["unique_digest"] is None]
-        for row in displaced:
-            duplicate = reacquire_unique_key(context, connection, row, **values)
-            if duplicate is not None:
-                rejected[row["id"]] = duplicate
-        plain = [row for row in group if row not in displaced]
-        if plain:
-            _change_all(connection, plain, **values)
-        done = [row for row in group if row["id"] not in rejected]
-        if done:
-            record_event(connection, done, "rescheduled", state, now, f"due {due.isoformat()}", by)
+        _change_all(connection, group, state=state.value, available_at=due, partition_key="", seq=runs.c.seq + 1)
+        record_event(connection, group, "rescheduled", state, now, f"due {due.isoformat()}", by)
     return rejected
 
 
@@ -210,30 +214,27 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
     connection.execute(update(runs).where(runs.c.id.in_([row["id"] for row in rows])).values(**values))
 
 
-def reacquire_unique_key(context: StoreContext, connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
-    """Update a unique run and give it its unique key again.
+def _reacquire_unique_keys(
+    context: StoreContext, connection: Connection, rows: Sequence[Row]
+) -> dict[str, DuplicateRun]:
+    """Give unique runs their keys again, and return an error by run ID for each conflict."""
+    check_decrypted(*(row[name] for row in rows for name in ("payload", "constructor_args")))
+    wanted = {row["id"]: describe_as_dispatch(context, row, row["payload"]) for row in rows}
+    reasons = {run_id: str(error) for run_id, error in prepare_keys(context, connection, wanted.values()).items()}
+    for row in rows:
+        envelope, new = wanted[row["id"]]
+        if new["unique_digest"].endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
+            reasons.setdefault(row["id"], f"Run {row['id']} was superseded by a newer run with the same unique key.")
+        new["unique_digest"] = digest_at(new["unique_digest"], envelope.unique, row["inserted_at"])
+    errors = {run_id: DuplicateRun(reason, run_id=run_id) for run_id, reason in reasons.items()}
+    eligible = [run for run_id, run in wanted.items() if run_id not in errors]
+    for run_id, holder_id in acquire_unique_keys(context, connection, eligible).items():
+        errors[run_id] = _held_key_error(wanted[run_id][0], holder_id)
+    return errors
 
-    Returns:
-        An error that describes the conflict, or `None` on success.
-    """
-    check_decrypted(row["payload"], row["constructor_args"])
-    config = decode(row["uniqueness_config"])
-    try:
-        base_digest = prepare_unique_key(context, connection, row, row["payload"])[1]["unique_digest"]
-    except RunStateConflict as error:
-        return DuplicateRun(str(error), run_id=row["id"])
-    digest = digest_at(base_digest, config, row["inserted_at"])
-    if base_digest.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
-        return DuplicateRun(
-            f"Run {row['id']} was superseded by a newer run with the same unique key.", run_id=row["id"]
-        )
-    if acquire_unique_key(context, connection, row, digest, **values):
-        return None
-    holder_id = find_holder(context, connection, row, digest) or ""
+
+def _held_key_error(run: Envelope, holder_id: str) -> DuplicateRun:
     advice = "Wait for the other run to finish."
-    if config.get("period"):
+    if (run.unique or {}).get("period"):
         advice = "A run that succeeds keeps the key of its period. To repeat the work, dispatch it in a later period."
-    return DuplicateRun(
-        f"Run {row['id']} needs a unique key that run {holder_id} holds. {advice}",
-        run_id=str(holder_id),
-    )
+    return DuplicateRun(f"Run {run.id} needs a unique key that run {holder_id} holds. {advice}", run_id=holder_id)

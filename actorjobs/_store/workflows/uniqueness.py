@@ -11,12 +11,12 @@ reacquire the key before it can be retried.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, and_, case, delete, func, select, update
+from sqlalchemy import Connection, and_, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec import decode, decode_error, encode_error
@@ -26,16 +26,32 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
-from actorjobs._store.context import StoreContext, fence_conditions, finished_digest, record_event, update_run
+from actorjobs._store.context import (
+    StoreContext,
+    build_events,
+    fence_conditions,
+    finished_digest,
+    record_events,
+)
 from actorjobs._store.limits.positions import pin
+from actorjobs._store.schema.bulk import (
+    Change,
+    delete_rows,
+    fetch_among,
+    lock_rows,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
-from actorjobs._store.versions.keys import prepare_keys, same_job_and_tenant
-from actorjobs._store.workflows.graph import find_journaled
+from actorjobs._store.versions.keys import fetch_holders, fetch_in_ranges, get_scope
+from actorjobs._store.workflows.graph import find_dependents, find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
 from actorjobs.errors import PayloadInvalid
+
+K = TypeVar("K")
 
 PRESERVED_COLUMNS = (
     "id",
@@ -58,74 +74,61 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
     return envelope.unique is not None and envelope.unique.get("while_") == "queued"
 
 
-def find_duplicate(context: StoreContext, connection: Connection, new: NewRun, *, lock: bool) -> Row | None:
-    """Return the run that holds the unique key of a new run, if any."""
-    envelope = new[0]
-    digest = new[1]["unique_digest"]
-    column = runs.c.unique_digest
-    has_period = Unique.from_json(envelope.unique).period is not None
-    is_duplicate = column.startswith(f"{digest}.") if has_period and "." not in digest else column == digest
-    query = (
-        select(runs).where(*same_job_and_tenant(context, envelope), is_duplicate).order_by(runs.c.id.desc()).limit(1)
-    )
-    query = query.with_for_update() if lock else context.dialect.read_latest(query)
-    return connection.execute(query).mappings().first()
+def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
+    """Lock and return the runs that hold the unique keys of new runs, for `replace`."""
+    columns = ("state", "attempt", "seq", "payload", "traceparent", "inserted_at", "first_inserted_at")
+    return fetch_holders(context, connection, "unique_digest", new, columns, lock=True, latest=True)
 
 
-def _started_duplicates(context: StoreContext, new: NewRun) -> tuple[ColumnElement[bool], ...]:
-    """Return the SQL conditions for a run's duplicates that have already started.
-
-    This applies to runs that are unique only while queued.
-    """
-    prefix = new[1]["unique_digest"].removesuffix("q")
-    return (*same_job_and_tenant(context, new[0]), runs.c.unique_digest.between(f"{prefix}0", f"{prefix}g"))
-
-
-def lock_started_duplicates(context: StoreContext, connection: Connection, new: Iterable[NewRun]) -> None:
-    """Lock the started duplicates of new runs that are unique while queued.
+def lock_started_duplicates(
+    context: StoreContext, connection: Connection, new: Iterable[NewRun], *, latest: bool = False
+) -> list[tuple[Row, NewRun]]:
+    """Lock and return the started duplicates of new runs that are unique while queued.
 
     A run reacquires its unique key when it is retried. If it did so while a newer run
     was being inserted, the two transactions would deadlock.
     """
-    for new_run in new:
-        if is_unique_while_queued(new_run[0]):
-            duplicates = select(runs.c.id).where(*_started_duplicates(context, new_run)).order_by(runs.c.id)
-            connection.execute(duplicates.with_for_update()).all()
+    queued = [run for run in new if is_unique_while_queued(run[0])]
+    if not queued:
+        return []
+    prefixes = ((envelope, row["unique_digest"].removesuffix("q")) for envelope, row in queued)
+    lookups = [(envelope, f"{prefix}0", f"{prefix}g") for envelope, prefix in prefixes]
+    found = fetch_in_ranges(context, connection, "unique_digest", lookups, KEY_COLUMNS, lock=True, latest=latest)
+    return [(row, run) for run, rows in zip(queued, found, strict=True) for row in rows]
 
 
-def supersede(context: StoreContext, connection: Connection, newer: NewRun) -> None:
-    """Mark a new run's started duplicates for cancellation unless they succeed.
+def supersede(context: StoreContext, connection: Connection, new: Iterable[NewRun]) -> None:
+    """Mark the started duplicates of new runs for cancellation unless they succeed.
 
     The duplicates are selected again, because more may have started since
     `lock_started_duplicates`: the insert may have waited for their claim to commit.
     """
-    is_unsuccessful = runs.c.state != RunState.SUCCEEDED.value
-    older = (
-        connection.execute(
-            select(*KEY_COLUMNS, runs.c.unique_digest).where(*_started_duplicates(context, newer), is_unsuccessful)
-        )
-        .mappings()
-        .all()
-    )
-    for row in older:
-        if row["state"] == RunState.RUNNING:
-            _save_relations(connection, row, newer)
-        transfer_relations(context, connection, row, newer[1])
-    reason = case((is_unsuccessful, SUPERSEDED), else_=runs.c.reason)
-    duplicates = update(runs).where(*_started_duplicates(context, newer))
-    connection.execute(duplicates.values(reason=reason, unique_digest=None))
-
-
-def _save_relations(connection: Connection, row: Row, newer: NewRun) -> None:
-    """Record what a running run is about to lose, for `reinstate_superseded`."""
-    query = select(dependencies.c.dependent_id).where(dependencies.c.depends_on_id == row["id"])
-    relations = {
-        "digest": row["unique_digest"],
-        "batch": row["batch"],
-        "newer_batch": newer[0].batch,
-        "dependents": list(connection.scalars(query)),
+    started = lock_started_duplicates(context, connection, new, latest=True)
+    if not started:
+        return
+    older = [(row, newer) for row, newer in started if row["state"] != RunState.SUCCEEDED]
+    relations = _describe_relations(connection, [pair for pair in older if pair[0]["state"] == RunState.RUNNING])
+    transfer_relations(context, connection, [(row, newer[1]["id"]) for row, newer in older])
+    values: dict[str, Row] = {row["id"]: {"unique_digest": None} for row, _ in started}
+    values |= {
+        row["id"]: {"unique_digest": None, "reason": SUPERSEDED, **relations.get(row["id"], {})} for row, _ in older
     }
-    update_run(connection, row, former_relations=orjson.dumps(relations).decode())
+    update_runs(connection, values)
+
+
+def _describe_relations(connection: Connection, running: Sequence[tuple[Row, NewRun]]) -> dict[str, Row]:
+    """Return values that record what running runs are about to lose, for `reinstate_superseded`."""
+    dependents = find_dependents(connection, (row["id"] for row, _ in running))
+    values: dict[str, Row] = {}
+    for row, (newer, _) in running:
+        relations = {
+            "digest": row["unique_digest"],
+            "batch": row["batch"],
+            "newer_batch": newer.batch,
+            "dependents": sorted(dependents[row["id"]]),
+        }
+        values[row["id"]] = {"former_relations": orjson.dumps(relations).decode()}
+    return values
 
 
 def reopen_superseded(connection: Connection, withdrawn: Sequence[Row], now: datetime) -> list[Row]:
@@ -136,21 +139,26 @@ def reopen_superseded(connection: Connection, withdrawn: Sequence[Row], now: dat
     Returns:
         The rows of `withdrawn`, without the batches that they had taken over.
     """
-    rows = {row["id"]: row for row in withdrawn}
     # A duplicate that has started may have written newer data, which a retry would overwrite.
     unstarted = [row for row in withdrawn if not row["attempt"] and (row["unique_digest"] or "").endswith("q")]
-    for row in _lock_superseded(connection, unstarted) if unstarted else ():
-        newer = rows[row["replayed_as"]]
-        if _may_reopen(connection, row):
-            update_run(connection, newer, unique_digest=finished_digest(connection))
-            rows[newer["id"]] = _reinstate(connection, row, newer)
-            pin(connection, [row], now)
-            update_run(connection, row, **reopened_values(now), unique_digest=newer["unique_digest"])
-            record_event(connection, [row], "reopened", RunState.QUEUED, now, f"run {newer['id']} will not start")
-    return list(rows.values())
+    older = _filter_reopenable(connection, _lock_superseded(connection, unstarted)) if unstarted else []
+    if not older:
+        return list(withdrawn)
+    digests = {row["id"]: row["unique_digest"] for row in unstarted}
+    newer = update(runs).where(among(runs.c.id, [row["replayed_as"] for row in older]))
+    connection.execute(newer.values(unique_digest=finished_digest(connection)))
+    rows = _reinstate(connection, older, withdrawn)
+    pin(connection, older, now)
+    connection.execute(update(runs).where(among(runs.c.id, [row["id"] for row in older])).values(reopened_values(now)))
+    update_runs(connection, {row["id"]: {"unique_digest": digests[row["replayed_as"]]} for row in older})
+    reasons = ((row, f"run {row['replayed_as']} will not start") for row in older)
+    record_events(
+        connection, (build_events([row], "reopened", RunState.QUEUED, now, reason) for row, reason in reasons)
+    )
+    return rows
 
 
-def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> Iterable[Row]:
+def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> list[Row]:
     """Lock the latest run that was canceled only in favor of each of these runs."""
     conditions = (
         runs.c.namespace == newer[0]["namespace"],
@@ -162,18 +170,16 @@ def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> Iterable[R
     )
     # Find the runs before locking them, because MySQL locks every row that it scans.
     found = connection.execute(select(runs.c.id, runs.c.replayed_as).where(*conditions).order_by(runs.c.id))
-    for run_id in sorted({row.replayed_as: row.id for row in found}.values()):
-        query = select(runs).where(runs.c.id == run_id, *conditions).with_for_update()
-        yield from connection.execute(query).mappings().all()
+    return lock_rows(connection, select(runs).where(*conditions), {row.replayed_as: row.id for row in found}.values())
 
 
-def _may_reopen(connection: Connection, row: Row) -> bool:
-    """Return `True` if a run was superseded while it ran, and its batch was not canceled."""
-    relations = decode(row["former_relations"] or "null")
-    if relations is None or relations["batch"] is None:
-        return relations is not None
-    query = select(batches.c.canceled_at).where(batches.c.id == parse_batch_id(relations["batch"]))
-    return connection.scalar(query) is None
+def _filter_reopenable(connection: Connection, rows: Sequence[Row]) -> list[Row]:
+    """Return the runs that were superseded while they ran, unless their batch was canceled."""
+    relations = {row["id"]: decode(row["former_relations"] or "null") for row in rows}
+    batch_ids = {run_id: parse_batch_id(old["batch"]) for run_id, old in relations.items() if old and old["batch"]}
+    query = select(batches.c.id).where(batches.c.canceled_at.is_not(None))
+    canceled = {batch["id"] for batch in fetch_among(connection, query, batches.c.id, batch_ids.values())}
+    return [row for row in rows if relations[row["id"]] and batch_ids.get(row["id"]) not in canceled]
 
 
 def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> list[Row]:
@@ -182,38 +188,72 @@ def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> li
     Returns:
         The rows of `withdrawn`, without the batches that they had taken over.
     """
-    rows = {row["id"]: row for row in withdrawn}
     ids = [row["id"] for row in withdrawn if row["state"] in WAITING and row.get("uniqueness_config", True)]
     is_superseded = as_indexed(RUNNING_SQL), among(runs.c.replayed_as, ids)
     # Find the runs before locking them, because MySQL locks every row that it scans.
-    for run_id in sorted(connection.scalars(select(runs.c.id).where(*is_superseded))) if ids else ():
-        query = select(runs).where(runs.c.id == run_id, *is_superseded).with_for_update()
-        for row in connection.execute(query).mappings().all():
-            rows[row["replayed_as"]] = _reinstate(connection, row, rows[row["replayed_as"]])
+    found = connection.scalars(select(runs.c.id).where(*is_superseded)).all() if ids else ()
+    return _reinstate(connection, lock_rows(connection, select(runs).where(*is_superseded), found), withdrawn)
+
+
+def _reinstate(connection: Connection, older: Sequence[Row], withdrawn: Sequence[Row]) -> list[Row]:
+    rows = {row["id"]: row for row in withdrawn}
+    values: dict[str, Row] = {}
+    inherited: list[Change] = []
+    adoptions: list[Row] = []
+    for row in older:
+        relations = decode(row["former_relations"] or "null")
+        if relations is None:
+            continue
+        newer_id = row["replayed_as"]
+        batch = relations["batch"]
+        values[row["id"]] = {
+            "unique_digest": relations["digest"],
+            "former_relations": None,
+            "batch": batch,
+            "replayed_as": None,
+            "reason": None if row["reason"] == SUPERSEDED else row["reason"],
+        }
+        for dependent_id in relations["dependents"]:
+            inherited.append(({"depends_on_id": newer_id, "dependent_id": dependent_id}, {"depends_on_id": row["id"]}))
+        if batch is not None:
+            adoptions.append({"depends_on_id": newer_id, "dependent_id": parse_batch_id(batch)})
+            if rows[newer_id]["batch"] == batch:
+                values[newer_id] = {"batch": relations["newer_batch"]}
+                rows[newer_id] = {**rows[newer_id], **values[newer_id]}
+    update_runs(connection, values)
+    update_rows(connection, dependencies, inherited)
+    delete_rows(connection, dependencies, adoptions)
     return list(rows.values())
 
 
-def _reinstate(connection: Connection, row: Row, newer: Row) -> Row:
-    relations = decode(row["former_relations"] or "null")
-    if relations is None:
-        return newer
-    batch = relations["batch"]
-    values = {"unique_digest": relations["digest"], "former_relations": None, "batch": batch}
-    update_run(connection, row, **values, replayed_as=None, reason=func.nullif(runs.c.reason, SUPERSEDED))
-    on_newer = dependencies.c.depends_on_id == newer["id"]
-    inherited = update(dependencies).where(on_newer, among(dependencies.c.dependent_id, relations["dependents"]))
-    connection.execute(inherited.values(depends_on_id=row["id"]))
-    if batch is not None:
-        connection.execute(delete(dependencies).where(on_newer, dependencies.c.dependent_id == parse_batch_id(batch)))
-        if newer["batch"] == batch:
-            update_run(connection, newer, batch=relations["newer_batch"])
-            return {**newer, "batch": relations["newer_batch"]}
-    return newer
+def replace(context: StoreContext, connection: Connection, replacements: Sequence[tuple[Row, NewRun]]) -> None:
+    """Overwrite locked, waiting runs with new dispatches, as if they had just been accepted.
 
-
-def replace(context: StoreContext, connection: Connection, duplicate: Row, new: NewRun) -> None:
-    """Overwrite a waiting run with a new dispatch, as if it had just been accepted."""
+    If a run is replaced several times, the last dispatch wins.
+    """
+    if not replacements:
+        return
     now = context.now(connection)
+    values: dict[str, Row] = {}
+    history: list[list[Row]] = []
+    for row, new in replacements:
+        content = _build_replacement(row, new, now) | {"seq": values.get(row["id"], row)["seq"] + 1}
+        values[row["id"]] = context.cipher.encrypt_row(new[0].job, row["id"], content)
+        state = RunState(content["state"])
+        accepted_at = row["inserted_at"].isoformat()
+        history.append(
+            build_events([row], "replaced", state, now, principal=new[0].dispatched_by, accepted_at=accepted_at)
+        )
+    update_runs(connection, values)
+    delete_rows(connection, dependencies, ({"dependent_id": run_id} for run_id in values))
+    attempted = {row["id"]: row for row, _ in replacements if row["attempt"]}
+    if attempted:
+        changed = {row["id"] for row, new in replacements if row["payload"] != new[1]["payload"]}
+        _detach_attempts(context, connection, attempted, changed)
+    record_events(connection, history)
+
+
+def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, Any]:
     max_wait = Unique.from_json(new[0].unique).max_wait
     state = advance(RunState(duplicate["state"]), Transition.REPLACE)
     content = {
@@ -225,84 +265,91 @@ def replace(context: StoreContext, connection: Connection, duplicate: Row, new: 
         content["available_at"] = min(
             content["available_at"], max(now, first_inserted_at + timedelta(seconds=max_wait))
         )
-    content |= {
+    return content | {
         "state": state.value,
         "order_at": None,
         "order_inserted_at": None,
         "failures": 0,
         "lost_attempts": 0,
         "forgiven_losses": 0,
-        "seq": runs.c.seq + 1,
         "first_inserted_at": first_inserted_at,
     }
-    update_run(connection, duplicate, **context.cipher.encrypt_row(new[0].job, duplicate["id"], content))
-    connection.execute(delete(dependencies).where(dependencies.c.dependent_id == duplicate["id"]))
-    if duplicate["attempt"]:
-        if context.cipher.decrypt(duplicate["id"], duplicate["payload"]) != new[1]["payload"]:
-            _withhold_attempts(context, connection, duplicate)
-        # An attempt without a trace ID belongs to its run's trace, which is about to change.
-        without_trace = attempts.c.run_id == duplicate["id"], attempts.c.trace_id.is_(None)
-        connection.execute(
-            update(attempts).where(*without_trace).values(trace_id=parse_trace_id(duplicate["traceparent"]))
-        )
-    accepted_at = duplicate["inserted_at"].isoformat()
-    record_event(
-        connection, [duplicate], "replaced", state, now, principal=new[0].dispatched_by, accepted_at=accepted_at
-    )
 
 
-def _withhold_attempts(context: StoreContext, connection: Connection, run: Row) -> None:
-    """Remove the error messages and logs of a run, because they may quote its old payload."""
-    of_run = attempts.c.run_id == run["id"]
-    for attempt in context.fetch_all(connection, select(*attempts.c["run_id", "number", "error"]).where(of_run)):
-        try:
-            error = encode_error(withhold_message(decode_error(attempt["error"] or ""), _WITHHELD))
-        except PayloadInvalid:  # The error is missing, corrupt, or encrypted with an unknown key.
-            error = None
-        if error != attempt["error"]:
-            stored = context.cipher.encrypt(run["job"], run["id"], error, "error")
-            connection.execute(
-                update(attempts).where(of_run, attempts.c.number == attempt["number"]).values(error=stored)
-            )
-    connection.execute(update(attempts).where(of_run, attempts.c.log.is_not(None)).values(log=None))
+def _detach_attempts(
+    context: StoreContext, connection: Connection, replaced: Mapping[str, Row], changed: Collection[str]
+) -> None:
+    """Keep the attempts of replaced runs in their traces, and withhold what may quote a changed payload."""
+    query = select(*attempts.c["run_id", "number", "error", "trace_id"], attempts.c.log.is_not(None).label("has_log"))
+    changes: list[Change] = []
+    for attempt in map(context.cipher.decrypt_row, fetch_among(connection, query, attempts.c.run_id, replaced)):
+        run = replaced[attempt["run_id"]]
+        values: dict[str, Any] = {}
+        if attempt["trace_id"] is None:  # The attempt belongs to its run's trace, which has just changed.
+            values["trace_id"] = parse_trace_id(run["traceparent"])
+        if run["id"] in changed:
+            error = _withhold_error(attempt["error"])
+            if error != attempt["error"] or attempt["has_log"]:
+                values |= {"error": context.cipher.encrypt(run["job"], run["id"], error, "error"), "log": None}
+        changes.append(({"run_id": run["id"], "number": attempt["number"]}, values))
+    update_rows(connection, attempts, changes)
 
 
-def is_replaceable(connection: Connection, duplicate: Row) -> bool:
-    """Return `True` if a run is waiting and has not recorded any steps."""
-    return duplicate["state"] in WAITING and not find_journaled(connection, [duplicate["id"]])
+def _withhold_error(error: str | None) -> str | None:
+    try:
+        return encode_error(withhold_message(decode_error(error or ""), _WITHHELD))
+    except PayloadInvalid:  # The error is missing, corrupt, or encrypted with an unknown key.
+        return None
 
 
-def acquire_unique_key(
-    context: StoreContext, connection: Connection, row: Row, digest: str | None, **values: Any
-) -> bool:
-    """Update a run and give it a unique key.
+def find_replaceable(connection: Connection, duplicates: Iterable[Row]) -> set[str]:
+    """Return the IDs of the runs that are waiting and have not recorded any steps."""
+    waiting = {row["id"] for row in duplicates if row["state"] in WAITING}
+    return waiting - find_journaled(connection, waiting)
+
+
+def acquire_unique_keys(context: StoreContext, connection: Connection, wanted: Sequence[NewRun]) -> dict[str, str]:
+    """Give locked runs the unique keys in these rows, whose digests include their periods.
 
     Returns:
-        `False`, with the run unchanged, if another run holds the key.
+        The ID of the key's holder for each run that remains unchanged, by run ID. It is
+            empty if the holder is unknown.
     """
-    if len(context.jobs.names(row["job"])) > 1 and find_holder(context, connection, row, digest):
-        return False
+    conflicts = _find_conflicts(context, connection, wanted)
+    free = {row["id"]: {"unique_digest": row["unique_digest"]} for _, row in wanted if row["id"] not in conflicts}
     try:
-        with connection.begin_nested():
-            update_run(connection, row, **values, unique_digest=digest)
-    except IntegrityError:
-        return False
-    return True
+        if free:
+            with connection.begin_nested():
+                update_runs(connection, free)
+    except IntegrityError:  # Another transaction has just taken one of the keys.
+        if len(wanted) == 1:
+            return _find_conflicts(context, connection, wanted) or dict.fromkeys(free, "")
+        half = len(wanted) // 2
+        return acquire_unique_keys(context, connection, wanted[:half]) | acquire_unique_keys(
+            context, connection, wanted[half:]
+        )
+    return conflicts
 
 
-def find_holder(context: StoreContext, connection: Connection, row: Row, digest: str | None) -> str | None:
-    """Return the ID of another run that has this digest, and the run's job and tenant."""
-    scope = same_job_and_tenant(context, Envelope.model_construct(job=row["job"], tenant=row["tenant"], queue=""))
-    return connection.scalar(select(runs.c.id).where(*scope, runs.c.unique_digest == digest, runs.c.id != row["id"]))
+def _find_conflicts(context: StoreContext, connection: Connection, wanted: Sequence[NewRun]) -> dict[str, str]:
+    stored = fetch_holders(context, connection, "unique_digest", dict(enumerate(wanted)))
+    holders: dict[object, str] = {}
+    conflicts: dict[str, str] = {}
+    for index, (envelope, row) in enumerate(wanted):
+        holder_id = holders.setdefault(
+            (get_scope(context, envelope), row["unique_digest"]), stored.get(index, row)["id"]
+        )
+        if holder_id != row["id"]:
+            conflicts[row["id"]] = holder_id
+    return conflicts
 
 
-def prepare_unique_key(context: StoreContext, connection: Connection, row: Row, payload: str) -> NewRun:
-    """Describe a stored run as a dispatch, with the digest that this code gives it.
+def describe_as_dispatch(context: StoreContext, row: Row, payload: str) -> NewRun:
+    """Describe a stored unique run as a dispatch, for `prepare_keys`.
 
     Raises:
         PayloadInvalid: The run's row is corrupt.
         InvalidOption: The run's options are no longer valid.
-        RunStateConflict: This code cannot recognize the run's duplicates.
     """
     rule = decode(row["uniqueness_config"])
     full_payload: Any = decode(payload)
@@ -322,44 +369,36 @@ def prepare_unique_key(context: StoreContext, connection: Connection, row: Row, 
     digest = compute_unique_digest(context.jobs.definitions.get(envelope.job), rule, *arguments)
     # The stored rule may name the fields of an older version, which `envelope_to_row` would reject.
     key = {"uniqueness_config": row["uniqueness_config"], "unique_digest": digest}
-    new = envelope, envelope_to_row(envelope.model_copy(update={"unique": None})) | key
-    for error in prepare_keys(context, connection, [new]).values():
-        raise error
-    return new
+    return envelope, envelope_to_row(envelope.model_copy(update={"unique": None})) | key
 
 
 def start_unique(
-    context: StoreContext, connection: Connection, row: Row, completed: str | None, now: datetime
-) -> Row | None:
-    """Acquire the unique key of a run whose dependencies have finished, and unblock it.
+    context: StoreContext, connection: Connection, new: Sequence[NewRun], values: Mapping[str, Row], now: datetime
+) -> dict[str, str]:
+    """Acquire the unique keys of runs whose dependencies have finished.
 
-    `completed` is the new payload in its stored form, if the run takes a result from a
-    dependency.
+    A run that gets its key is updated with its `values`.
 
     Returns:
-        The duplicate that does the work instead, if there is one.
-
-    Raises:
-        PayloadInvalid: The run's row is corrupt.
-        InvalidOption: The run's options are no longer valid.
+        The ID of the duplicate that does the work instead, by the ID of each other run.
     """
-    rule = decode(row["uniqueness_config"])
-    payload = completed or runs.c.payload
-    new = prepare_unique_key(context, connection, row, context.cipher.decrypt(row["id"], completed or row["payload"]))
-    digest = digest_at(new[1]["unique_digest"], rule, now)
-    lock_started_duplicates(context, connection, [new])
-    duplicate: Row | None = None
-    while not acquire_unique_key(
-        context, connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1
-    ):
-        duplicate = find_duplicate(context, connection, new, lock=True)
-        if duplicate is not None:
-            if rule["on_conflict"] == "replace" and is_replaceable(connection, duplicate):
-                replace(context, connection, duplicate, new)
-            return duplicate
-    if is_unique_while_queued(new[0]):
-        supersede(context, connection, new)
-    return None
+    for envelope, row in new:
+        row["unique_digest"] = digest_at(row["unique_digest"], envelope.unique, now)
+    lock_started_duplicates(context, connection, new)
+    pending = {row["id"]: (envelope, row) for envelope, row in new}
+    duplicate_ids: dict[str, str] = {}
+    while pending:  # A duplicate may finish before it is locked.
+        conflicts = acquire_unique_keys(context, connection, list(pending.values()))
+        started = [pending.pop(run_id) for run_id in list(pending) if run_id not in conflicts]
+        update_runs(connection, {row["id"]: values[row["id"]] for _, row in started})
+        supersede(context, connection, started)
+        duplicates = lock_duplicates(context, connection, pending)
+        duplicate_ids |= {run_id: row["id"] for run_id, row in duplicates.items()}
+        pairs = [(row, pending.pop(run_id)) for run_id, row in duplicates.items()]
+        pairs = [(row, run) for row, run in pairs if Unique.from_json(run[0].unique).on_conflict == "replace"]
+        replaceable = find_replaceable(connection, (row for row, _ in pairs))
+        replace(context, connection, [(row, run) for row, run in pairs if row["id"] in replaceable])
+    return duplicate_ids
 
 
 def yield_to_newer_run(fence: Fence, connection: Connection) -> bool:

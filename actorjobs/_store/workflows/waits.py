@@ -6,14 +6,16 @@ deadline, or records its timeout, or registers it for a wake-up.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple
+from functools import cache, partial
+from typing import Any, NamedTuple, TypeVar
 
 import orjson
-from sqlalchemy import Connection, bindparam, delete, func, select, update
+from sqlalchemy import Connection, func, select
 
-from actorjobs._codec.encryption import ENCRYPTED, check_decrypted, is_encrypted
+from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.partitions import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait
@@ -21,27 +23,25 @@ from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
 from actorjobs._model.run import RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.order_keys import OrderKeys
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    update_rows,
+)
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.graph import walk_upstream
+from actorjobs._store.workflows.graph import Upstream
 from actorjobs._store.workflows.inbox import PENDING, RECEIVED
-from actorjobs._store.workflows.successors import find_current_holder
+from actorjobs._store.workflows.successors import find_current_holders
+
+K = TypeVar("K")
 
 _IS_PENDING = messages.c.state == PENDING
-_OLDEST_MESSAGES = (
-    select(messages.c.id, messages.c.value, messages.c.hidden_fields, messages.c.sent_at)
-    .where(messages.c.recipient_id == bindparam("run_id"), _IS_PENDING, messages.c.name == bindparam("name"))
-    .order_by(messages.c.sent_at, messages.c.id)
-    .limit(bindparam("count"))
-)
-_PENDING_NAMES = select(messages.c.recipient_id, messages.c.name).where(among(messages.c.recipient_id), _IS_PENDING)
-_RECEIVE = (
-    update(messages)
-    .where(messages.c.id == bindparam("of_message"))
-    .values(state=RECEIVED, received_by=bindparam("of_wait"))
-)
-_UNREGISTER = delete(waits).where(waits.c.run_id == bindparam("of_run"), waits.c.name == bindparam("of_wait"))
+_INBOX = messages.c.recipient_id, messages.c.name
+_ORDER = messages.c.sent_at, messages.c.id
+_MESSAGES = select(*_INBOX, *_ORDER, messages.c.value, messages.c.hidden_fields).order_by(*_ORDER)
+_RANKED = select(messages.c.id, func.row_number().over(partition_by=_INBOX, order_by=_ORDER).label("position"))
 _AWAITED_COLUMNS = ("id", "state", "reason", "result", "finished_at", "replayed_as")
 
 
@@ -61,32 +61,61 @@ class WaitGroup:
         self._context = context
         self._connection = connection
         self._awaited = self._load_awaited({run_id for _, wait in requests for run_id in wait.runs})
-        self._inboxes = {(fence.run_id, name) for fence, wait in requests for name in wait.messages}
-        """The run IDs and message names for which a message may be pending."""
-        if len(self._inboxes) > 1:
-            recipients = {"ids": list({run_id for run_id, _ in self._inboxes})}
-            self._inboxes.intersection_update(connection.execute(_PENDING_NAMES.distinct(), recipients))
+        self._causes = self._load_causes()
+        self._inboxes = self._load_inboxes(
+            Counter((fence.run_id, name) for fence, wait in requests for name in wait.messages)
+        )
+        """The oldest messages that no wait has taken, by run ID and message name."""
+        self._now = cache(partial(context.now, connection))
         self._received: dict[str, str] = {}
         """The name of the wait that receives each message, by message ID."""
-        self._taken: dict[tuple[str, str], int] = {}
         self._unregistered: list[tuple[str, str]] = []
         self._registered: list[dict[str, Any]] = []
 
     def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, Row]:
         """Map each existing run's ID to the run that now does its work."""
         context = self._context
+        query = select(*runs.c[*_AWAITED_COLUMNS]).where(runs.c.namespace == context.namespace)
+        awaited = context.fetch_by_id(self._connection, query, run_ids)
+        holders = find_current_holders(
+            context, self._connection, (run["id"] for run in awaited.values() if run["replayed_as"])
+        )
+        current = context.fetch_by_id(self._connection, query, (holder["id"] for holder in holders.values()))
+        return awaited | {
+            run_id: current[holder["id"]] for run_id, holder in holders.items() if holder["id"] in current
+        }
 
-        def load(ids: Collection[str]) -> dict[str, Row]:
-            query = select(*runs.c[*_AWAITED_COLUMNS]).where(
-                runs.c.namespace == context.namespace, among(runs.c.id, ids)
-            )
-            return {row["id"]: row for row in context.fetch_all(self._connection, query)} if ids else {}
+    def _load_causes(self) -> dict[str, str]:
+        """Return the last error of each awaited dead letter, by run ID."""
+        dead = (run["id"] for run in self._awaited.values() if run["state"] == RunState.DEAD_LETTERED)
+        rows = fetch_among(self._connection, select(runs), runs.c.id, dead)
+        loaded = self._context.load_runs(self._connection, list(map(self._context.cipher.decrypt_row, rows)))
+        return {
+            # The waiting run may store the text in the clear.
+            run.id: error.name if is_encrypted(row["payload"]) else f"{error.name}: {error.message}"
+            for run, row in zip(loaded, rows, strict=True)
+            for error in run.errors[-1:]
+        }
 
-        awaited = load(run_ids)
-        for run_id, run in list(awaited.items()):
-            if run["replayed_as"] and (holder := find_current_holder(context, self._connection, run_id)):
-                awaited[run_id] = load([holder["id"]]).get(holder["id"], run)
-        return awaited
+    def _load_inboxes(self, waiting: Mapping[tuple[str, str], int]) -> Mapping[tuple[str, str], list[Any]]:
+        """Load enough messages for this number of waits, by run ID and message name."""
+        inboxes = defaultdict[tuple[str, str], list[Any]](list)
+        if not waiting:
+            return inboxes
+        run_ids, names = zip(*waiting, strict=True)
+        count = max(waiting.values())
+        if len(waiting) == 1:  # Unlike a ranking, this does not read the whole inbox.
+            query = _MESSAGES.where(
+                messages.c.recipient_id == run_ids[0], _IS_PENDING, messages.c.name == names[0]
+            ).limit(count)
+        else:
+            ranked = _RANKED.where(
+                among(messages.c.recipient_id, run_ids), _IS_PENDING, among(messages.c.name, set(names))
+            ).subquery()
+            query = _MESSAGES.join(ranked, ranked.c.id == messages.c.id).where(ranked.c.position <= count)
+        for row in self._connection.execute(query):
+            inboxes[row.recipient_id, row.name].append(row)
+        return inboxes
 
     def decide(self, fence: Fence, wait: Wait, *, is_held: bool) -> Entry:
         """Return the entry of a wait. With `is_held`, the wait stays pending.
@@ -115,7 +144,7 @@ class WaitGroup:
         source = first.entry.source or ""
         if first.message_id is not None:
             self._received[first.message_id] = entry.name
-            self._taken[fence.run_id, source] = self._taken.get((fence.run_id, source), 0) + 1
+            del self._inboxes[fence.run_id, source][0]  # Another branch may wait for the same name.
         elif first.entry.state == StepState.DONE:
             self._register(fence, entry, source, first.entry.other_run, KEEPS_RESULT)
         return first.entry
@@ -123,17 +152,14 @@ class WaitGroup:
     def _find_messages(self, fence: Fence, wait: Wait) -> list[_Arrival]:
         arrivals: list[_Arrival] = []
         for name in wait.messages:
-            if (fence.run_id, name) in self._inboxes:
-                taken = self._taken.get((fence.run_id, name), 0)  # Another branch may wait for the same name.
-                parameters = {"run_id": fence.run_id, "name": name, "count": taken + 1}
-                for row in self._connection.execute(_OLDEST_MESSAGES, parameters).all()[taken:]:
-                    entry = wait.entry._replace(
-                        state=StepState.DONE.value,
-                        source=name,
-                        result=self._context.cipher.decrypt(row.id, row.value),
-                        hidden_fields=_merge_names(wait.entry.hidden_fields, row.hidden_fields),
-                    )
-                    arrivals.append(_Arrival(row.sent_at, row.id, entry, row.id))
+            for row in self._inboxes[fence.run_id, name][:1]:
+                entry = wait.entry._replace(
+                    state=StepState.DONE.value,
+                    source=name,
+                    result=self._context.cipher.decrypt(row.id, row.value),
+                    hidden_fields=_merge_names(wait.entry.hidden_fields, row.hidden_fields),
+                )
+                arrivals.append(_Arrival(row.sent_at, row.id, entry, row.id))
         return arrivals
 
     def _find_outcomes(self, wait: Wait) -> list[_Arrival]:
@@ -141,24 +167,12 @@ class WaitGroup:
         for run_id in wait.runs:
             run = self._awaited.get(run_id, {"id": run_id, "state": "deleted", "reason": None, "finished_at": None})
             if run["state"] in TERMINAL or run["state"] == "deleted":
-                at = run["finished_at"] or wait.entry.due_at or self._context.now(self._connection)
-                entry = _with_outcome(wait.entry._replace(source=run_id), run, self._describe_cause(run))
+                at = run["finished_at"] or wait.entry.due_at or self._now()
+                entry = _with_outcome(
+                    wait.entry._replace(source=run_id), run, self._causes.get(run["id"], run["reason"])
+                )
                 arrivals.append(_Arrival(at, run["id"], entry))
         return arrivals
-
-    def _describe_cause(self, run: Row) -> str | None:
-        """Return the last error of a dead letter, or else the reason for the run's state."""
-        reason: str | None = run["reason"]
-        if run["state"] != RunState.DEAD_LETTERED:
-            return reason
-        loaded = self._context.fetch_runs(self._connection, select(runs).where(runs.c.id == run["id"]))
-        errors = loaded[0].errors if loaded else ()
-        if not errors:
-            return reason
-        prefix = select(func.substr(runs.c.payload, 1, len(ENCRYPTED))).where(runs.c.id == run["id"])
-        if is_encrypted(self._connection.scalar(prefix)):  # The waiting run may store the text in the clear.
-            return errors[-1].name
-        return f"{errors[-1].name}: {errors[-1].message}"
 
     def _register(self, fence: Fence, entry: Entry, source: str, awaited_id: str | None, state: str) -> None:
         row = {"run_id": fence.run_id, "name": entry.name, "source": source, "awaited_id": awaited_id, "state": state}
@@ -166,34 +180,37 @@ class WaitGroup:
 
     def write(self) -> None:
         """Update the messages and the registered waits according to the decisions."""
-        if self._received:
-            rows = [{"of_message": message_id, "of_wait": name} for message_id, name in self._received.items()]
-            self._connection.execute(_RECEIVE, rows)
+        changes = (
+            ({"id": message_id}, {"state": RECEIVED, "received_by": name})
+            for message_id, name in self._received.items()
+        )
+        update_rows(self._connection, messages, changes)
         unregister(self._connection, self._unregistered)
         if self._registered:
             self._connection.execute(self._context.dialect.insert_or_ignore(waits), self._registered)
 
 
-def find_deadlock(
-    context: StoreContext, connection: Connection, order_key: str | None, run_ids: Collection[str]
-) -> str | None:
-    """Return an error message if none of these runs can finish while `order_key` is held."""
-    if not (run_ids and order_key and has_order_value(order_key)):
-        return None
-    keys = OrderKeys(context)
-    for run_id in run_ids:
-        if not any(keys.find_sharing(connection, order_key, level) for level in walk_upstream(connection, [run_id])):
-            return None
-    return (
-        f"Waiting for run {min(run_ids)} would deadlock, because it needs the Ordered key {limit_name(order_key)!r} "
+def find_deadlocks(
+    context: StoreContext, connection: Connection, waiting: Mapping[K, tuple[str | None, Collection[str]]]
+) -> dict[K, str]:
+    """Return an error message for each held order key that blocks all of the paired runs."""
+    ordered = {wait: (key, ids) for wait, (key, ids) in waiting.items() if ids and key and has_order_value(key)}
+    if not ordered:
+        return {}
+    awaited = {run_id for _, ids in ordered.values() for run_id in ids}
+    upstream = Upstream(connection, awaited)
+    keys = OrderKeys(context).find_keys(connection, upstream.walk(awaited))
+    return {
+        wait: f"Waiting for run {min(ids)} would deadlock, because it needs the Ordered key {limit_name(key)!r} "
         "that this run holds. Dispatch it without waiting, or give one of the jobs another key=."
-    )
+        for wait, (key, ids) in ordered.items()
+        if all(key in map(keys.get, upstream.walk([run_id])) for run_id in ids)
+    }
 
 
 def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None:
     """Delete the rows of these waits, given as pairs of a run ID and an entry name."""
-    if names:
-        connection.execute(_UNREGISTER, [{"of_run": run_id, "of_wait": name} for run_id, name in names])
+    delete_rows(connection, waits, ({"run_id": run_id, "name": name} for run_id, name in names))
 
 
 def _with_outcome(entry: Entry, run: Row, cause: str | None) -> Entry:

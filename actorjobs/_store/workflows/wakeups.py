@@ -18,6 +18,10 @@ from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    update_rows,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
@@ -35,6 +39,9 @@ _RUNS = (
     .order_by(runs.c.id)
 )
 _LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
+_LOST = select(runs.c.id).where(
+    attempts.c.run_id == runs.c.id, attempts.c.number == runs.c.attempt, attempts.c.outcome == Outcome.LOST.value
+)
 
 _PENDING_MESSAGE = (
     select(messages.c.id)
@@ -56,7 +63,8 @@ def lock_runs(
 ) -> tuple[dict[str, Row], set[str]]:
     """Lock these runs in ID order, and return their rows and the skipped IDs."""
     parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
-    rows = connection.execute(_LOCK[skip_locked], parameters).mappings() if run_ids else ()
+    query = context.dialect.index_hint(_LOCK[skip_locked], runs, "PRIMARY")
+    rows = connection.execute(query, parameters).mappings() if run_ids else ()
     locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
     existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()
     return locked, set(existing).difference(locked)
@@ -71,14 +79,13 @@ def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[Nex
     return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in suspended]
 
 
-def wake_unless_lost(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
+def wake_unless_lost(connection: Connection, rows: Collection[Row], now: datetime) -> list[NextAttempt]:
     """Call `wake`, except for runs in the delay after a loss, which must outlast an incident."""
-
-    def was_lost(row: Row) -> bool:
-        is_last = attempts.c.run_id == row["id"], attempts.c.number == row["attempt"]
-        return connection.scalar(select(attempts.c.outcome).where(*is_last)) == Outcome.LOST
-
-    return wake(connection, [row for row in rows if not (row["lost_attempts"] and was_lost(row))], now)
+    lost = {
+        row["id"]
+        for row in fetch_among(connection, _LOST, runs.c.id, (row["id"] for row in rows if row["lost_attempts"]))
+    }
+    return wake(connection, [row for row in rows if row["id"] not in lost], now)
 
 
 def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str]]:
@@ -108,10 +115,9 @@ def signal_waits(
     )
     pairs = connection.execute(query if ended is None else query.where(among(waits.c.awaited_id, ended))).all()
     locked, _ = lock_runs(context, connection, {run_id for run_id, _ in pairs}, skip_locked=True)
-    signaled = [{"of_run": run_id, "of_awaited": awaited_id} for run_id, awaited_id in pairs if run_id in locked]
+    signaled = [{"run_id": run_id, "awaited_id": awaited_id} for run_id, awaited_id in pairs if run_id in locked]
     if not signaled:
         return [], {awaited_id for _, awaited_id in pairs}
-    is_wait = waits.c.run_id == bindparam("of_run"), waits.c.awaited_id == bindparam("of_awaited")
-    connection.execute(update(waits).where(*is_wait, waits.c.state == WAITING_FOR_RUN).values(state=SIGNALED), signaled)
+    update_rows(connection, waits, (({**wait, "state": WAITING_FOR_RUN}, {"state": SIGNALED}) for wait in signaled))
     deferred = {awaited_id for run_id, awaited_id in pairs if run_id not in locked or len(pairs) == BATCH_SIZE}
     return wake_unless_lost(connection, locked.values(), context.now(connection)), deferred

@@ -10,13 +10,13 @@ group and then passed as a parameter.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping, Sequence, Sized
+from collections.abc import Collection, Generator, Mapping, Sequence, Sized
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache
 from math import ceil
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, Table, TextClause, func, text
@@ -27,11 +27,12 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState, has_exclusive_key
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
-from actorjobs._store.backends.mysql.schema import from_naive, to_naive
+from actorjobs._store.backends.mysql.inserts import DUPLICATE_ENTRY, Insertion, select_keys
+from actorjobs._store.backends.mysql.schema import MAX_STATEMENT_SIZE, from_naive, to_naive
 from actorjobs._store.schema.columns import read_id, to_bytes, to_digits
-from actorjobs._store.schema.tables import attempts, runs
-from actorjobs._store.sql.dialect import Dialect, NewKeys, json_path
-from actorjobs._store.sql.new_rows import NewRun, add_timestamps, bind_types, build_single_insert, present_values
+from actorjobs._store.schema.tables import attempts
+from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys, json_path
+from actorjobs._store.sql.new_rows import NewRun, bind_types, build_single_insert, present_values
 from actorjobs._store.sql.rows import (
     NO_FIRST_SUCCESS,
     Row,
@@ -83,22 +84,11 @@ ON DUPLICATE KEY UPDATE state = new.state, used_at = greatest(:at, used_at + INT
 )
 
 
-UniqueKey: TypeAlias = tuple[str, str, str | None]
-"""A tenant, a job, and either an idempotency key or a unique digest."""
-
-MAX_STATEMENT_SIZE = 3 * 1024 * 1024
-"""The maximum size of the values in a statement with several rows, in bytes.
-
-JSON and SQL each escape quotes, so the statement can be four times as large. That still
-fits in the default `max_allowed_packet` of 16 MiB.
-"""
 IN_USER_TRANSACTION = "actorjobs_user_transaction"
 """The `info` key that marks a connection as being in the caller's transaction."""
-_DUPLICATE_ENTRY = 1062
 _IS_SESSION_SUITABLE = """CAST(DATABASE() AS binary) = CAST(:database AS binary)
   AND LOCATE('STRICT_', @@sql_mode) > 0 AND LOCATE('EMPTY_STRING_IS_NULL', @@sql_mode) = 0"""
 """The condition that a caller's session uses the store's database and alters no values."""
-_LOCK_ORDER = ("idempotency_key", "unique_digest", "tenant", "job", "id")
 _get_settled_texts = itemgetter("result", "error", "log")
 _ATTEMPT_FIELDS = (
     *("run_id", "attempt", "outcome", "state", "attempted_at", "ended_at", "owner", "actor", "error", "span_id"),
@@ -119,26 +109,17 @@ class MysqlDialect(Dialect):
     def add_runs(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
     ) -> list[bool]:
-        """Insert runs in key order, so that all transactions lock keys in one order."""
-        inserted = [False] * len(new)
-        now = self.now(connection)
-        rows = [pack_row(runs, add_timestamps(run, now, to_naive), to_digits) for run in new]
-        keys = [(row["tenant"], row["job"], row["idempotency_key"]) for row in rows]
-        digests = [(row["tenant"], row["job"], row["unique_digest"]) for row in rows]
-        held = _find_held_keys(connection, namespace, sql.HELD_KEYS, keys)
-        held |= _find_held_keys(connection, namespace, sql.HELD_DIGESTS, digests)
-        order = sorted(
-            (index for index in range(len(new)) if keys[index] not in held and digests[index] not in held),
-            key=lambda index: [rows[index][name] or "" for name in _LOCK_ORDER],
-        )
-        values = {index: (namespace, *rows[index].values()) for index in order}
-        for chunk in split_by_size(order, lambda index: max_bytes(values[index]), MAX_STATEMENT_SIZE):
-            for index in _insert(connection, chunk, values):
-                inserted[index] = True
-        return inserted
+        in_snapshot = self.needs_locking_reads(connection)
+        return Insertion(connection, namespace, new, self.now(connection), in_snapshot=in_snapshot).execute()
+
+    def find_by_key(
+        self, connection: Connection, namespace: str, column: KeyColumn, ranges: Collection[KeyRange], *, latest: bool
+    ) -> Collection[str]:
+        lock = "LOCK IN SHARE MODE" if latest and self.needs_locking_reads(connection) else ""
+        return select_keys(connection, namespace, column, ranges, lock).values()
 
     def can_insert_one(self, envelope: Envelope) -> bool:
-        # A key needs `lock_timeout_scope` and `_find_held_keys`, which are statements too.
+        # A key needs `lock_timeout_scope` and a lookup, which are statements too.
         return not has_exclusive_key(envelope)
 
     def try_insert_one(
@@ -152,7 +133,7 @@ class MysqlDialect(Dialect):
         try:
             return connection.execute(_build_insert_one(tuple(values), schema), values).rowcount == 1
         except IntegrityError as error:
-            if ERRORS.code(error) != _DUPLICATE_ENTRY:
+            if ERRORS.code(error) != DUPLICATE_ENTRY:
                 raise
             return False
 
@@ -267,6 +248,9 @@ class MysqlDialect(Dialect):
     def index_hint(self, query: Any, table: Table, index: str) -> Any:
         return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
 
+    def needs_locking_reads(self, connection: Connection) -> bool:
+        return IN_USER_TRANSACTION in connection.info  # The store's own transactions use READ COMMITTED.
+
     def read_latest(self, query: Any) -> Any:
         return query.with_for_update(read=True)
 
@@ -334,30 +318,6 @@ def _restore_settings(connection: Connection, settings: dict[str, Any]) -> Gener
     _apply_settings(connection, settings)
 
 
-def _find_held_keys(
-    connection: Connection, namespace: str, statement: str, keys: Sequence[UniqueKey]
-) -> set[UniqueKey]:
-    """Return the keys that runs already hold, waiting for uncommitted holders.
-
-    The unique index remains the final check, and an `INSERT` would wait too. However, a
-    waiting `INSERT` locks the gap before its key, which blocks dispatches with
-    neighboring keys. The query is skipped in a caller's transaction, because under
-    REPEATABLE READ it would take gap locks itself.
-    """
-    if connection.info.get(IN_USER_TRANSACTION):
-        return set()
-    grouped: dict[tuple[str, str], list[str]] = {}
-    for tenant, job, key in keys:
-        if key is not None:
-            grouped.setdefault((tenant, job), []).append(key)
-    held: set[UniqueKey] = set()
-    for (tenant, job), names in sorted(grouped.items()):
-        query = statement.format(keys=_placeholders(names))
-        rows = connection.exec_driver_sql(query, (namespace, tenant, job, *names))
-        held |= {(tenant, job, row[0]) for row in rows}
-    return held
-
-
 @cache
 def _build_insert_one(names: tuple[str, ...], database: str | None) -> TextClause:
     """Build the statement of `try_insert_one`."""
@@ -371,25 +331,6 @@ def _build_insert_one(names: tuple[str, ...], database: str | None) -> TextClaus
         timestamp="CAST({} AS datetime(6))",
     )
     return bind_types(insert if database is None else f"{insert} FROM DUAL WHERE {_IS_SESSION_SUITABLE}", names)
-
-
-def _insert(connection: Connection, indexes: Sequence[int], rows: dict[int, tuple[Any, ...]]) -> list[int]:
-    """Insert the rows at `indexes`, and return the indexes that were inserted.
-
-    One conflict fails the whole statement, so each half is then retried recursively.
-    Only groups with a conflict pay for the extra statements.
-    """
-    statement = sql.ADD + ", ".join([sql.ADD_ROW] * len(indexes))
-    try:
-        connection.exec_driver_sql(statement, tuple(value for index in indexes for value in rows[index]))
-    except IntegrityError as error:
-        if ERRORS.code(error) != _DUPLICATE_ENTRY:
-            raise
-        if len(indexes) == 1:
-            return []
-        half = len(indexes) // 2
-        return _insert(connection, indexes[:half], rows) + _insert(connection, indexes[half:], rows)
-    return list(indexes)
 
 
 def _take_large_values(row: dict[str, Any], *names: str) -> dict[str, str]:

@@ -1,16 +1,18 @@
-"""Column types of MySQL and MariaDB."""
+"""Column types and bulk writes of MySQL and MariaDB."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Any
 
-from sqlalchemy import BindParameter, ColumnElement, Dialect, func
+import orjson
+from sqlalchemy import BindParameter, ColumnElement, Connection, Dialect, Insert, Table, func
 from sqlalchemy.types import BINARY, TypeEngine
 
-from actorjobs._store.schema.columns import EARLIEST, SchemaAdapter, to_bytes, to_digits
+from actorjobs._store.schema.columns import EARLIEST, HexBytes, LongText, SchemaAdapter, Values, to_bytes, to_digits
+from actorjobs._store.sql.rows import max_bytes, split_by_size
 
 
 def to_naive(at: datetime) -> datetime:
@@ -26,6 +28,12 @@ def from_naive(at: Any) -> datetime:
     return at.replace(tzinfo=UTC) if isinstance(at, datetime) else EARLIEST
 
 
+MAX_STATEMENT_SIZE = 3 * 1024 * 1024
+"""The maximum size of the values in a statement with several rows, in bytes.
+
+JSON and SQL each escape quotes, so the statement can be four times as large. That still
+fits in the default `max_allowed_packet` of 16 MiB.
+"""
 _OWN_DRIVER = "asyncmy"
 
 
@@ -96,3 +104,56 @@ class MysqlSchema(SchemaAdapter):
 
     def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
         return to_bytes if dialect.driver == _OWN_DRIVER else to_digits
+
+    def force_primary_key(self, query: Any, table: Table) -> Any:
+        return query.with_hint(table, "FORCE INDEX (PRIMARY)")
+
+    def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
+        if connection.dialect.driver == _OWN_DRIVER or len(rows) == 1:  # See `_BinaryFromDigits`.
+            super().insert_rows(connection, statement, rows)
+            return
+        for chunk in split_by_size(rows, lambda row: _estimate_size([*row.values()]), MAX_STATEMENT_SIZE):
+            connection.execute(statement.values(chunk))
+
+    def write_rows(
+        self,
+        connection: Connection,
+        table: Table,
+        matched: Sequence[str],
+        assigned: Sequence[str],
+        rows: Sequence[Sequence[Any]],
+    ) -> None:
+        for chunk in split_by_size(rows, _estimate_size, MAX_STATEMENT_SIZE):
+            if len(chunk) == 1:  # The row may be too large to be escaped twice.
+                super().write_rows(connection, table, matched, assigned, chunk)
+            else:
+                array = orjson.dumps([list(map(_to_json, row)) for row in chunk]).decode()
+                connection.exec_driver_sql(_build_write(connection.dialect, table, matched, assigned), (array,))
+
+
+def _estimate_size(row: Sequence[Any]) -> int:
+    return max_bytes(row) + 8 * len(row)
+
+
+def _to_json(value: Any) -> Any:
+    if isinstance(value, datetime):
+        return to_naive(value)
+    return int(value) if isinstance(value, bool) else value
+
+
+def _build_write(dialect: Dialect, table: Table, matched: Sequence[str], assigned: Sequence[str]) -> str:
+    """Build the statement of `write_rows`, which joins the table to a JSON array of rows."""
+    fields: list[str] = []
+    equations: list[str] = []
+    for index, name in enumerate((*matched, *assigned)):
+        is_binary = isinstance(table.c[name].type, HexBytes)
+        # A comparison needs the column's collation, but JSON_TABLE would truncate a new value to fit its type.
+        kind = table.c[name].type if index < len(matched) and not is_binary else LongText()
+        fields.append(f"c{index} {kind.compile(dialect)} PATH '$[{index}]'")
+        equations.append(f"t.`{name}` = " + (f"UNHEX(REPLACE(d.c{index}, '-', ''))" if is_binary else f"d.c{index}"))
+    # A scan would wait for every locked row of the table.
+    indexes = {"PRIMARY": table.primary_key.columns} | {str(index.name): index.columns for index in table.indexes}
+    usable = min(name for name, columns in indexes.items() if columns[0].name == matched[0])
+    join = f"""JSON_TABLE(%s, '$[*]' COLUMNS ({", ".join(fields)})) d
+  STRAIGHT_JOIN {table.name} t FORCE INDEX ({usable}) ON {" AND ".join(equations[: len(matched)])}"""
+    return f"UPDATE {join} SET {', '.join(equations[len(matched) :])}" if assigned else f"DELETE t FROM {join}"

@@ -34,18 +34,6 @@ _ADD_VALUES = (
 )
 ADD_ROW = f"(%s, {', '.join(_ADD_VALUES)})"
 
-HELD_KEYS = """
-SELECT idempotency_key FROM actorjobs_runs FORCE INDEX (actorjobs_runs_key)
-WHERE namespace = %s AND tenant = %s AND job = %s AND idempotency_key IN ({keys}) LOCK IN SHARE MODE
-"""
-
-# Lock exclusively, because a dispatch may replace the run that it finds. Two dispatches
-# with a shared lock would block each other's update.
-HELD_DIGESTS = """
-SELECT unique_digest FROM actorjobs_runs FORCE INDEX (actorjobs_runs_unique)
-WHERE namespace = %s AND tenant = %s AND job = %s AND unique_digest IN ({keys}) FOR UPDATE
-"""
-
 FROM_DUE_INDEX = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %s AND queue = %s AND state"
 
 IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = %s AND name = %s AND is_paused)"

@@ -11,7 +11,7 @@ use different orders deadlock within seconds under load.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache
@@ -40,7 +40,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
-from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid
+from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid, read_id
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     FRESH_SECONDS,
@@ -56,7 +56,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
-from actorjobs._store.sql.dialect import Dialect, NewKeys
+from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys
 from actorjobs._store.sql.new_rows import (
     COLUMNS,
     PER_RUN_COLUMNS,
@@ -263,6 +263,13 @@ def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None) -> TextC
     template = _WITH_LOCK_TIMEOUT if "lock_timeout" in names else "{insert} {conditions}"
     return bind_types(template.format(insert=insert, conditions=conditions), names)
 
+
+# `OFFSET 0` keeps the planner from replacing the index seeks with a join.
+_FIND_BY_KEY = """
+SELECT r.id FROM json_array_elements(CAST(CAST(:ranges AS text) AS json)) d CROSS JOIN LATERAL (
+  SELECT id FROM actorjobs_runs
+  WHERE namespace = :ns AND tenant = d ->> 0 AND job = d ->> 1 AND {column} {comparison} OFFSET 0) r
+"""
 
 _IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
 
@@ -525,6 +532,16 @@ class PostgresDialect(Dialect):
             # If a group repeats an ID, only the first envelope counts as inserted.
             added.discard(row["id"])
         return inserted
+
+    def find_by_key(
+        self, connection: Connection, namespace: str, column: KeyColumn, ranges: Collection[KeyRange], *, latest: bool
+    ) -> Collection[str]:
+        is_exact = all(low == high for _, _, low, high in ranges)
+        query = _FIND_BY_KEY.format(
+            column=column, comparison="= d ->> 2" if is_exact else "BETWEEN d ->> 2 AND d ->> 3"
+        )
+        values = {"ns": namespace, "ranges": orjson.dumps(list(map(tuple, ranges))).decode()}
+        return [read_id(row[0]) for row in connection.execute(text(query), values)]
 
     def can_insert_one(self, envelope: Envelope) -> bool:
         return True

@@ -6,7 +6,7 @@ Writes run inside `BEGIN IMMEDIATE`, so nothing can change between two statement
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -18,7 +18,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.wakeups import PENDING, wake_workers_of
-from actorjobs._store.schema.columns import from_micros, to_bytes, to_micros
+from actorjobs._store.schema.columns import from_micros, read_id, to_bytes, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     KEEPS_REASON_SQL,
@@ -31,7 +31,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
-from actorjobs._store.sql.dialect import Dialect, NewKeys, json_path
+from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
 from actorjobs._store.sql.rows import (
     CLAIM_COLUMNS,
@@ -187,6 +187,18 @@ class SqliteDialect(Dialect):
             return [_changes_row(cursor, statement, row) for row in rows]
         cursor.execute("RELEASE many")
         return [True] * len(rows)
+
+    def find_by_key(
+        self, connection: Connection, namespace: str, column: KeyColumn, ranges: Collection[KeyRange], *, latest: bool
+    ) -> Collection[str]:
+        ids: list[str] = []
+        cursor = _driver_cursor(connection)
+        query = f"SELECT id FROM actorjobs_runs WHERE namespace = ? AND tenant = ? AND job = ? AND {column}"
+        for tenant, job, low, high in ranges:
+            comparison, bounds = ("= ?", [low]) if low == high else ("BETWEEN ? AND ?", [low, high])
+            cursor.execute(f"{query} {comparison}", (namespace, tenant, job, *bounds))
+            ids += (read_id(row[0]) for row in cursor.fetchall())
+        return ids
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         now = to_micros(self._clock.now())

@@ -1,0 +1,162 @@
+"""Insert runs without reversing the lock order of claims and settlements.
+
+Those lock a run's row, and then the index entry of its key. A locking read of the index
+and a failed `INSERT` both lock the entry first. The holders of keys are therefore found
+without a lock, and then locked by ID if necessary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from itertools import groupby
+from typing import TypeAlias
+
+from sqlalchemy import Connection, select
+from sqlalchemy.exc import IntegrityError
+
+from actorjobs._store.backends.mysql import statements as sql
+from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.backends.mysql.schema import MAX_STATEMENT_SIZE, to_naive
+from actorjobs._store.schema.bulk import fetch_among, lock_rows
+from actorjobs._store.schema.columns import read_id, to_digits
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.dialect import KeyColumn, KeyRange
+from actorjobs._store.sql.new_rows import NewRun, add_timestamps
+from actorjobs._store.sql.rows import Row, max_bytes, pack_row, split_by_size
+
+DUPLICATE_ENTRY = 1062
+MAX_RANGES = 900
+"""The number of key ranges per query. With many more, the optimizers stop using index seeks."""
+
+_INDEXES: dict[KeyColumn, str] = {"idempotency_key": "actorjobs_runs_key", "unique_digest": "actorjobs_runs_unique"}
+_LOCK_ORDER = (*_INDEXES, "tenant", "job", "id")
+
+_Key: TypeAlias = tuple[str, str, str, str]
+"""A column, a tenant, a job, and the column's value."""
+
+
+class Insertion:
+    """The insertion of a group of runs, which skips those that conflict.
+
+    `in_snapshot` means that the transaction may use REPEATABLE READ.
+    """
+
+    def __init__(
+        self, connection: Connection, namespace: str, new: Sequence[NewRun], now: datetime, *, in_snapshot: bool
+    ) -> None:
+        self._connection = connection
+        self._namespace = namespace
+        self._in_snapshot = in_snapshot
+        self._new = new
+        self._rows = [pack_row(runs, add_timestamps(run, now, to_naive), to_digits) for run in new]
+        self._keys = {
+            index: _list_keys(row)
+            for index, row in enumerate(self._rows)
+            if row["idempotency_key"] is not None or row["unique_digest"]
+        }
+
+    def execute(self) -> list[bool]:
+        """Insert in key order, as all transactions do, and return whether each run was inserted."""
+        rows = self._rows
+        order = sorted(range(len(rows)), key=lambda index: [rows[index][name] or "" for name in _LOCK_ORDER])
+        chunks = split_by_size(
+            self._without_held_keys(order), lambda index: max_bytes(rows[index].values()), MAX_STATEMENT_SIZE
+        )
+        inserted = {index for chunk in chunks for index in self._insert(chunk)}
+        return [index in inserted for index in range(len(rows))]
+
+    def _insert(self, indexes: Sequence[int], *, recheck: bool = True) -> Sequence[int]:
+        """Insert the rows at `indexes`, and return the indexes that were inserted."""
+        if not indexes:
+            return ()
+        values = tuple(value for index in indexes for value in (self._namespace, *self._rows[index].values()))
+        try:
+            self._connection.exec_driver_sql(sql.ADD + ", ".join([sql.ADD_ROW] * len(indexes)), values)
+        except IntegrityError as error:
+            if ERRORS.code(error) != DUPLICATE_ENTRY:
+                raise
+        else:
+            return indexes
+        if len(indexes) == 1:
+            return ()
+        if recheck and len(free := self._without_held_keys(self._without_used_ids(indexes))) < len(indexes):
+            return self._insert(free)
+        # The snapshot hides the conflict. A locking read would find it, but would block other inserts with gap locks.
+        half = len(indexes) // 2
+        return [*self._insert(indexes[:half], recheck=False), *self._insert(indexes[half:], recheck=False)]
+
+    def _without_used_ids(self, indexes: Sequence[int]) -> list[int]:
+        by_id: dict[str, int] = {}
+        for index in indexes:
+            by_id.setdefault(self._new[index][1]["id"], index)
+        for row in fetch_among(self._connection, select(runs.c.id), runs.c.id, by_id):
+            del by_id[row["id"]]
+        return list(by_id.values())
+
+    def _without_held_keys(self, indexes: Sequence[int]) -> Sequence[int]:
+        """Omit the rows with a key that a stored run or an earlier row has."""
+        if not self._keys:
+            return indexes
+        held = self._find_held({key for index in indexes for key in self._keys.get(index, ())})
+        free: list[int] = []
+        for index in indexes:
+            if held.isdisjoint(keys := self._keys.get(index, ())):
+                held.update(keys)
+                free.append(index)
+        return free
+
+    def _find_held(self, keys: set[_Key]) -> set[_Key]:
+        # A run that will be replaced is locked now, because the `INSERT` may lock its index entry as a neighbor.
+        replaces = any((envelope.unique or {}).get("on_conflict") == "replace" for envelope, _ in self._new)
+        found = self._select(keys, "")
+        held = set(found)
+        if replaces or self._in_snapshot:
+            rows = lock_rows(self._connection, select(*runs.c[*_LOCK_ORDER]), found.values(), shared=not replaces)
+            held = {key for row in rows for key in _list_keys(row)}
+        if not self._in_snapshot:
+            # Wait for uncommitted holders here, because a waiting `INSERT` blocks neighboring
+            # keys with a gap lock. Under REPEATABLE READ, this query would do so too.
+            held.update(self._select(keys - held, "FOR UPDATE" if replaces else "LOCK IN SHARE MODE"))
+        return held
+
+    def _select(self, keys: Collection[_Key], lock: str) -> dict[_Key, str]:
+        """Return the ID of each key's holder."""
+        holders: dict[_Key, str] = {}
+        for column in _INDEXES:
+            ranges = [KeyRange(tenant, job, key, key) for name, tenant, job, key in keys if name == column]
+            holders |= select_keys(self._connection, self._namespace, column, ranges, lock)
+        return holders
+
+
+def _list_keys(row: Row) -> list[_Key]:
+    return [(column, row["tenant"], row["job"], row[column]) for column in _INDEXES if row[column] is not None]
+
+
+def select_keys(
+    connection: Connection, namespace: str, column: KeyColumn, ranges: Iterable[KeyRange], lock: str
+) -> dict[_Key, str]:
+    """Return the stored keys in these ranges with their runs' IDs, reading only the index."""
+    ordered = sorted(ranges)
+    holders: dict[_Key, str] = {}
+    for start in range(0, len(ordered), MAX_RANGES):
+        condition, values = _build_condition(column, ordered[start : start + MAX_RANGES])
+        query = f"""SELECT id, tenant, job, {column} FROM actorjobs_runs FORCE INDEX ({_INDEXES[column]})
+WHERE namespace = %s AND ({condition}) {lock}"""
+        rows = connection.exec_driver_sql(query, (namespace, *values))
+        holders |= {(column, row.tenant, row.job, row[3]): read_id(row.id) for row in rows}
+    return holders
+
+
+def _build_condition(column: str, ranges: Sequence[KeyRange]) -> tuple[str, list[str]]:
+    tests: list[str] = []
+    values: list[str] = []
+    for scope, group in groupby((keys for keys in ranges if keys.low == keys.high), lambda keys: keys[:2]):
+        exact = [keys.low for keys in group]
+        tests.append(f"IN ({', '.join(['%s'] * len(exact))})")
+        values += (*scope, *exact)
+    for keys in ranges:
+        if keys.low != keys.high:
+            tests.append("BETWEEN %s AND %s")
+            values += keys
+    return " OR ".join(f"tenant = %s AND job = %s AND {column} {test}" for test in tests), values

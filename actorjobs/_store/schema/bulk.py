@@ -1,0 +1,66 @@
+"""Read and write many rows without a round trip per row.
+
+Use these functions instead of `executemany`, which MySQL's drivers send row by row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+from sqlalchemy import ColumnElement, Connection, Insert, Table
+
+from actorjobs._store.schema.columns import ADAPTERS, Values, among
+from actorjobs._store.schema.tables import runs
+
+MAX_LIST_SIZE = 5000
+"""The maximum number of values in a list, because SQLite limits the number of parameters."""
+
+Change: TypeAlias = tuple[Values, Values]
+"""The values that identify some rows, and their new values. The first column must start an index."""
+
+
+def fetch_among(connection: Connection, query: Any, column: ColumnElement[Any], values: Iterable[str]) -> list[Values]:
+    """Return the rows of a query whose `column` has one of these values."""
+    ordered = sorted(set(values))
+    pages = (ordered[start : start + MAX_LIST_SIZE] for start in range(0, len(ordered), MAX_LIST_SIZE))
+    return [row for page in pages for row in connection.execute(query.where(among(column, page))).mappings()]
+
+
+def lock_rows(connection: Connection, query: Any, ids: Iterable[str], *, shared: bool = False) -> list[Values]:
+    """Lock and return the rows of a query that have these IDs, in ID order.
+
+    Claims and settlements lock a row before its index entries. On MySQL, a lock taken
+    through any index but the primary key reverses that order, and can deadlock.
+    """
+    column = query.selected_columns.id
+    query = ADAPTERS[connection.dialect.name].force_primary_key(query, column.table)
+    return fetch_among(connection, query.order_by(column).with_for_update(read=shared), column, ids)
+
+
+def insert_rows(connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
+    if rows:
+        ADAPTERS[connection.dialect.name].insert_rows(connection, statement, rows)
+
+
+def update_rows(connection: Connection, table: Table, changes: Iterable[Change]) -> None:
+    """Apply changes that do not overlap, with one statement per combination of columns."""
+    _write_rows(connection, table, (change for change in changes if change[1]))
+
+
+def update_runs(connection: Connection, values: Mapping[str, Values]) -> None:
+    """Give runs their new values, which are keyed by run ID."""
+    update_rows(connection, runs, (({"id": run_id}, values[run_id]) for run_id in sorted(values)))
+
+
+def delete_rows(connection: Connection, table: Table, matches: Iterable[Values]) -> None:
+    """Delete the rows that have any of these combinations of values. See `Change`."""
+    _write_rows(connection, table, ((match, {}) for match in matches))
+
+
+def _write_rows(connection: Connection, table: Table, changes: Iterable[Change]) -> None:
+    groups: dict[tuple[tuple[str, ...], tuple[str, ...]], list[tuple[Any, ...]]] = {}
+    for match, values in changes:
+        groups.setdefault((tuple(match), tuple(values)), []).append((*match.values(), *values.values()))
+    for (matched, assigned), rows in groups.items():
+        ADAPTERS[connection.dialect.name].write_rows(connection, table, matched, assigned, rows)
