@@ -12,12 +12,13 @@ from random import Random
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, create_engine, inspect, text
+from sqlalchemy import Connection, create_engine, event, inspect, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DataError, OperationalError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
+from actorjobs._jobs import Unique
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store import Store, open_store, upgrade_sql
@@ -34,6 +35,7 @@ from actorjobs.errors import (
     TransactionRolledBack,
     ValueRejected,
 )
+from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
@@ -602,6 +604,53 @@ async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine
         async with asyncio.timeout(60):
             assert (await store.retention.purge({RunState.CANCELED: 0.0}, 10)).deleted == 0
     assert (await store.runs.get(run.id)).state is RunState.QUEUED
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("isolation", [None, "READ COMMITTED", "REPEATABLE READ"])
+@pytest.mark.parametrize(
+    "rule", [Unique(), Unique(on_conflict="replace"), Unique(while_="queued")], ids=["return", "replace", "queued"]
+)
+async def test_duplicate_does_not_deadlock_with_settlement(
+    store: Store, admin: AsyncEngine, rule: Unique, isolation: str | None
+) -> None:
+    """A settlement locks a run's row and then changes its key, while a duplicate arrives in between."""
+    [run_id] = await accepted(store, unique(rule))
+    await take(store)
+    errors: list[BaseException] = []
+    for engine in (store._database._engine, admin.sync_engine):  # The store would retry after a deadlock.
+        event.listen(engine, "handle_error", lambda context: errors.append(context.original_exception))
+
+    async def dispatch() -> None:
+        async with admin.execution_options(isolation_level=isolation or "READ COMMITTED").begin() as tx:
+            await tx.execute(text("SET @unused = 0 /*M!101108 , innodb_snapshot_isolation = OFF */"))
+            await store.dispatches.insert_all([unique(rule)], tx if isolation else None)
+
+    lock_waits = text("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_waits'")
+    values = {"id": to_bytes(run_id)}
+    async with admin.begin() as settlement:
+        await settlement.execute(text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE"), values)
+        before = (await settlement.execute(lock_waits)).one()
+        dispatching = asyncio.create_task(dispatch())
+        async for _ in polling():
+            if dispatching.done() or (await settlement.execute(lock_waits)).one() != before:
+                break
+        await settlement.execute(text("UPDATE actorjobs_runs SET unique_digest = NULL WHERE id = :id"), values)
+    await dispatching
+    assert errors == []
+
+
+@pytest.mark.parametrize("has_snapshot_isolation", [False, True])
+async def test_transaction_with_old_snapshot_takes_freed_key(
+    store: Store, admin: AsyncEngine, has_snapshot_isolation: bool
+) -> None:
+    await accepted(store, unique())
+    async with admin.execution_options(isolation_level="REPEATABLE READ").begin() as tx:
+        await tx.execute(text(f"SET @unused = 0 /*M!101108 , innodb_snapshot_isolation = {has_snapshot_isolation} */"))
+        await tx.execute(text("SELECT count(*) FROM actorjobs_runs"))
+        await store.attempts.settle([ending(claim) for claim in await take(store)])
+        [result] = await store.dispatches.insert_all([unique()], tx)
+    assert not result.existing
 
 
 @pytest.mark.core

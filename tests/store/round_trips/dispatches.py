@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, update
 
 import actorjobs as aj
 from actorjobs._jobs import Unique
-from actorjobs._jobs.definition import get_definition
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import Accepted, Envelope, Outcome, new_id
@@ -77,7 +77,7 @@ async def dispatch(trial: Trial, **fields: Any) -> None:
 
 @operation("keys", size=200, at_most=30, keyed=True)
 @operation("unique", rule=Unique())
-@operation("per period", rule=Unique(period=50 * 365 * 86400))
+@operation("per period", rule=Unique(period=365 * 86400))
 @operation("debounced", rule=DEBOUNCE, replaced=True)
 async def dispatch_again(trial: Trial, *, replaced: bool = False, **fields: Any) -> None:
     ids = await accepted(trial.store, *build(trial, **fields))
@@ -101,7 +101,7 @@ async def debounce_one_key(trial: Trial) -> None:
 
 
 @operation("keys", error=IdempotencyConflict, keyed=True)
-@operation("unique", error=DuplicateRun, rule=Unique(by="n", on_conflict="raise"))
+@operation("unique", error=DuplicateRun, rule=Unique(by=("n",), on_conflict="raise"))
 async def dispatch_conflicting(trial: Trial, error: type[Exception], **fields: Any) -> None:
     await accepted(trial.store, *build(trial, **fields, payload={"n": 1}))
     with trial.measure():
@@ -113,7 +113,7 @@ async def dispatch_conflicting(trial: Trial, error: type[Exception], **fields: A
 async def renamed(n: int) -> None: ...
 
 
-@aj.job(JOB, version=2, upcast={1: lambda payload: payload})
+@aj.job(JOB, version=2, upcast=lambda payload, version: payload)
 async def upgraded(n: int) -> None: ...
 
 
@@ -151,7 +151,7 @@ async def take_over(trial: Trial, outcome: Outcome | None, **fields: Any) -> Non
 
 @operation()
 async def replace_retrying(trial: Trial) -> None:
-    rule = Unique(by="n", on_conflict="replace")
+    rule = Unique(by=("n",), on_conflict="replace")
     claims = await start(trial, build(trial, rule, payload={"n": 1}))
     error = aj.ErrorInfo(name="ValueError", message="old payload")
     ids = await finish(trial, claims, Outcome.FAILED, delay=3600, error=error)

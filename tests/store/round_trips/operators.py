@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import actorjobs as aj
 from actorjobs._jobs import Unique
-from actorjobs._jobs.definition import get_definition
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import Outcome, Run, RunState, new_id
 from actorjobs._store.admin.data_subject import DataSubject
@@ -86,7 +86,7 @@ async def erase(trial: Trial) -> None:
     for n in range(trial.size):
         await trial.store.batches.open(new_id(), "ada@example.com", key=str(n))
     for expected in (trial.size, 0):
-        search = Search(subject=DataSubject(["ada@example.com"]), tenant=None)
+        search = Search(subject=DataSubject(["text=ada@example.com"]), tenant=None)
         with trial.measure():
             await trial.store.privacy.search(search)
             await trial.store.privacy.erase(search, list(search.locations.values()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from actorjobs._jobs import Unique
-from actorjobs._jobs.definition import get_definition
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import Entry, RunKey, Wait
 from actorjobs._model.lifecycle import Suspension

@@ -110,6 +110,9 @@ class Insertion:
         # A run that will be replaced is locked now, because the `INSERT` may lock its index entry as a neighbor.
         replaces = any((envelope.unique or {}).get("on_conflict") == "replace" for envelope, _ in self._new)
         found = self._select(keys, "")
+        if found and self._in_snapshot and _has_snapshot_isolation(self._connection):
+            # Locking a run that has since freed its key would roll back the transaction.
+            return set(self._select(found, "LOCK IN SHARE MODE"))
         held = set(found)
         if replaces or self._in_snapshot:
             rows = lock_rows(self._connection, select(*runs.c[*_LOCK_ORDER]), found.values(), shared=not replaces)
@@ -127,6 +130,18 @@ class Insertion:
             ranges = [KeyRange(tenant, job, key, key) for name, tenant, job, key in keys if name == column]
             holders |= select_keys(self._connection, self._namespace, column, ranges, lock)
         return holders
+
+
+def _has_snapshot_isolation(connection: Connection) -> bool:
+    """Return `True` if MariaDB refuses to lock rows that are newer than the snapshot."""
+    if not getattr(connection.dialect, "is_mariadb", False):
+        return False
+    # Older versions lack the first variable, which would fail a `SELECT`.
+    query = (
+        "SHOW VARIABLES WHERE variable_name IN ('innodb_snapshot_isolation', 'tx_isolation', 'transaction_isolation')"
+    )
+    values = {row[1] for row in connection.exec_driver_sql(query)}
+    return "ON" in values and "READ-COMMITTED" not in values
 
 
 def _list_keys(row: Row) -> list[_Key]:

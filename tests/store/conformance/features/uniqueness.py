@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +15,7 @@ from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Accepted, Envelope, Outcome, RunFilter, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs.errors import DuplicateRun, InvalidOption, StoreUnavailable
+from actorjobs.errors import DuplicateRun, InvalidOption
 from tests.store.conformance.support import (
     OWNER,
     StoreFixtures,
@@ -384,12 +383,8 @@ class Uniqueness(StoreFixtures):
 
         async def finish() -> None:
             for _ in range(30):
-                claims = list(await take(peer))
-                while claims:
-                    # On MySQL, a stream of duplicates can keep deadlocking the settlement. A worker retries it too.
-                    with suppress(StoreUnavailable):
-                        await end(peer, claims[-1])
-                        claims.pop()
+                for claim in await take(peer):
+                    await end(peer, claim)
 
         async def dispatch() -> None:
             for _ in range(30):
