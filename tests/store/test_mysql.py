@@ -567,7 +567,7 @@ async def test_uncommitted_claim_hides_no_runs_from_newer_workers(store: Store, 
     older, newer = (ClaimRequest(queue=QUEUE, jobs={JOB: version}, limit=100) for version in (1, 2))
     async with admin.connect() as connection:
         dialect = MysqlDialect(SystemClock())
-        older_result = await connection.run_sync(lambda c: dialect.claim_due(c, "default", older, "old"))
+        older_result = await connection.run_sync(lambda c: dialect.claim_due(c, "default", [older], "old")[0])
         assert [claim.run_id for claim in older_result.claims] == [supported]
         [result] = await store.attempts.claim_due([newer], "new")
         assert sorted(claim.run_id for claim in result.claims) == sorted(new)
@@ -899,7 +899,7 @@ async def test_hot_statements_use_indexes(filled: AsyncEngine) -> None:
     unmatched = ClaimRequest(queue="queue-3", jobs={"unknown": 1}, limit=20)
 
     def settle(connection: Connection) -> object:
-        claims = dialect.claim_due(connection, "default", regular, "w").claims
+        claims = dialect.claim_due(connection, "default", [regular], "w")[0].claims
         before = _rows_read(connection)
         states = dialect.settle(connection, [ending(claim) for claim in claims])
         assert states == [RunState.SUCCEEDED] * 20
@@ -914,9 +914,9 @@ async def test_hot_statements_use_indexes(filled: AsyncEngine) -> None:
         return wrapper
 
     hot: dict[str, tuple[Callable[[Connection], object], int]] = {
-        "claim": (count_reads(lambda c: dialect.claim_due(c, "default", regular, "w")), 250),
-        "claim a poison candidate": (count_reads(lambda c: dialect.claim_due(c, "default", candidates, "w")), 150),
-        "claim nothing": (count_reads(lambda c: dialect.claim_due(c, "unknown", unmatched, "w")), 150),
+        "claim": (count_reads(lambda c: dialect.claim_due(c, "default", [regular], "w")), 250),
+        "claim a poison candidate": (count_reads(lambda c: dialect.claim_due(c, "default", [candidates], "w")), 150),
+        "claim nothing": (count_reads(lambda c: dialect.claim_due(c, "unknown", [unmatched], "w")), 150),
         "settle": (settle, 300),
     }
     for name, (operation, max_rows) in hot.items():

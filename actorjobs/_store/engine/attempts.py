@@ -78,12 +78,7 @@ class Attempts:
             if self._claimer.handles(requests[0]):
                 results = await asyncio.gather(*(self._claimer.claim_due(request, owner) for request in requests))
             else:
-                results = await context.database.write(
-                    lambda connection: [
-                        context.dialect.claim_due(connection, context.namespace, request, owner) for request in requests
-                    ],
-                    only="one statement" if len(requests) == 1 else None,
-                )
+                results = await self._claim_unpartitioned(requests, owner)
         except StoreUnavailable:
             raise
         except Exception:
@@ -93,6 +88,19 @@ class Attempts:
         if context.cipher.keys is not None:
             context.cipher.decrypt_claims(results)
         return results
+
+    async def _claim_unpartitioned(self, requests: Sequence[ClaimRequest], owner: str) -> list[ClaimResult]:
+        context = self._context
+        can_combine = len({request.queue for request in requests if not request.poison_candidates}) == len(requests)
+        groups = [requests] if can_combine else [[request] for request in requests]
+        return await context.database.write(
+            lambda connection: [
+                result
+                for group in groups
+                for result in context.dialect.claim_due(connection, context.namespace, group, owner)
+            ],
+            only="one statement" if len(groups) == 1 else None,
+        )
 
     def _quarantine_unclaimable(self, requests: Sequence[ClaimRequest], owner: str, connection: Connection) -> int:
         """Quarantine the due runs that make a claim fail, and return their number.

@@ -15,9 +15,9 @@ from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim, waiting_row_to_
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 
-def start_sql(syntax: SqlSyntax) -> str:
+def start_sql(syntax: SqlSyntax, now: str = ":at") -> str:
     """Return the statement that starts runs, without its `WHERE` clause."""
-    return f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
+    return f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = {now},
   claimed_by = :owner, attempted_at = NULL, progress = NULL,
   unique_digest = {STARTED_DIGEST.format(id=syntax.id_text)}"""
 

@@ -7,7 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -17,7 +17,8 @@ from typing import Any
 from sqlalchemy import Connection
 
 from actorjobs._jobs.options.chunk import Chunk
-from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys, parse_order_key
+from actorjobs._jobs.options.limits import Rule
+from actorjobs._jobs.partitions import limit_name, parse_fairness_key, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.chunks import MAX_CHUNKS, ChunkClaimer
@@ -25,7 +26,7 @@ from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, Partition
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
-from actorjobs._store.limits.statements import PartitionSql, partial_envelope
+from actorjobs._store.limits.statements import PartitionSql, SolePartition, partial_envelope
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
@@ -67,6 +68,8 @@ class _QueueState:
     assign_at: float = 0.0
     filling_for: float | None = None
     """The shortest wait of the incomplete chunks in the current round of the cursor."""
+    sole_partition: str = ""
+    """The partition that the last scan found, if it found exactly one."""
 
 
 @dataclass(slots=True)
@@ -116,6 +119,11 @@ class PartitionClaimer:
             return await self._claim_due(request, owner)
 
     async def _claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
+        if partition := self._get_sole_partition(request):
+            with suppress(KeysLocked):
+                work = partial(self._claim_sole_partition, request, partition, owner)
+                if result := await self._context.database.write(work, only="one statement"):
+                    return result
         candidates: Candidates = {}
         while True:
             try:
@@ -141,6 +149,8 @@ class PartitionClaimer:
         if current is not request and not current.jobs:
             return ClaimResult(claims=())
         scan = self._scan(connection, current, owner, candidates)
+        if not request.poison_candidates:
+            scan.queue.sole_partition = next(iter(scan.candidates)) if len(scan.candidates) == 1 else ""
         if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
             return self._sweep(scan, ClaimResult(claims=()))  # The unpartitioned claim reports the next due time.
         locked = self._lock_keys(scan)
@@ -148,6 +158,44 @@ class PartitionClaimer:
         self._keep_heads(scan, capacity, locked.now)
         claims = self._take(scan, capacity, owner, locked.now)
         return self._sweep(scan, self._finish(scan, claims, locked, capacity))
+
+    def _get_sole_partition(self, request: ClaimRequest) -> SolePartition | None:
+        """Return the queue's only partition, if the database alone can decide which runs may start."""
+        partitions = self._context.partitions
+        queue = request.queue
+        key = self._queues[queue].sole_partition if queue in self._queues else ""
+        if not key or request.poison_candidates or not self._context.dialect.has_pipelining:
+            return None
+        if parse_order_key(key) or partitions.get_chunk(key) or "tenant" in map(limit_name, partitions.settings):
+            return None
+        concurrency: dict[str, int] = {}
+        for name in parse_limit_keys(key):
+            if (rule := partitions.rule(name)) is not None:
+                if not rule.concurrency or rule != Rule(concurrency=rule.concurrency) or self._locks.is_contended(name):
+                    return None
+                concurrency[name] = rule.concurrency
+        current = (job for job in request.jobs if partitions.is_current(key, job, queue, None))
+        jobs = [job for job in current if not partitions.reads_payload(job, queue)]
+        return SolePartition(key, concurrency, jobs) if jobs else None
+
+    def _claim_sole_partition(
+        self, request: ClaimRequest, partition: SolePartition, owner: str, connection: Connection
+    ) -> ClaimResult | None:
+        """Claim without holding locks across a round trip, or return `None` if a full claim is needed."""
+        context = self._context
+        cursor = self._queues[request.queue].cursor
+        cursor.expire_hot_partition()
+        where = self._sql.common_parameters(context.namespace, request)
+        with self._locks.waiting_for(partition.concurrency):
+            claims = self._sql.claim_sole_partition(
+                connection, where, partition, request.limit, cursor.since(partition.key), owner
+            )
+        if claims is None:
+            return None
+        if not claims:
+            return context.dialect.next_due(connection, context.namespace, request.queue)
+        cursor.record(claims)
+        return ClaimResult(claims=claims, next_due=0.0)
 
     # --- finding runs ------------------------------------------------------------------------------------------------
 

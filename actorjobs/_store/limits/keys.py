@@ -12,7 +12,8 @@ violate priorities and fair queueing whenever two claims overlap.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
+from contextlib import contextmanager
 from datetime import datetime
 from typing import NamedTuple
 
@@ -69,14 +70,8 @@ class KeyLocks:
             return LockedKeys({}, self._context.now(connection))
         namespace = self._context.namespace
         contended = self._contended.intersection(rules)
-        try:
+        with self.waiting_for(rules):
             states = self._sql.keys(connection, namespace, rules.keys() - contended, "wait")
-        except DBAPIError as error:
-            errors = self._context.backend.errors
-            if errors.code(error) not in errors.brief_lock_timeout:
-                raise
-            self._contended.update(rules)  # The error does not identify the key.
-            raise KeysLocked from None
         if contended:
             states |= self._sql.keys(connection, namespace, contended, "skip")
             skipped = self._sql.keys(connection, namespace, contended.difference(states), None)
@@ -91,6 +86,21 @@ class KeyLocks:
             limiter.running = running[key]
             limiter.now = to_micros(now)
         return LockedKeys(limiters, now)
+
+    @contextmanager
+    def waiting_for(self, keys: Collection[str]) -> Generator[None]:
+        """Convert a lock timeout in the block to `KeysLocked`, and mark the keys as contended."""
+        try:
+            yield
+        except DBAPIError as error:
+            errors = self._context.backend.errors
+            if errors.code(error) not in errors.brief_lock_timeout:
+                raise
+            self._contended.update(keys)  # The error does not identify the key.
+            raise KeysLocked from None
+
+    def is_contended(self, key: str) -> bool:
+        return key in self._contended
 
     def save(self, connection: Connection, locked: LockedKeys) -> None:
         """Write the states that have changed.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
 from operator import itemgetter
@@ -23,6 +23,7 @@ from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRank
+from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, NewKeys
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
 from actorjobs._store.sql.syntax import statement, union_all
@@ -84,6 +85,33 @@ WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND
 GROUP BY partition_key"""
 """The clauses that group running runs with limits by partition."""
 
+# Execute this twice in one transaction. The first execution locks the keys, unless the
+# queue has other due runs. The second counts and claims, with a snapshot that was taken
+# after the wait for the locks. A setting carries the outcome from one to the other,
+# because a key's row that was missing may have been recreated and locked elsewhere since.
+_CLAIM_SOLE_PARTITION: Final = """
+WITH turn AS MATERIALIZED (
+  SELECT CASE WHEN (SELECT CAST(:is_locking AS boolean))
+    THEN set_config('actorjobs.has_locks', CASE WHEN coalesce({other_runs}) IS NOT NULL THEN 'no'
+      WHEN (SELECT count(*) FROM ({lock_keys}) locked) = cardinality(:keys) THEN 'yes' ELSE 'no' END, true) IS NULL
+    ELSE current_setting('actorjobs.has_locks') = 'yes' END AS has_locks),
+running AS MATERIALIZED (SELECT (string_to_array(partition_key, chr(31)))[2:] AS keys, count(*) AS runs {running}),
+capacity AS MATERIALIZED (
+  SELECT least(CAST(:most AS int), (
+    SELECT min(CAST(value AS int) - (SELECT CAST(coalesce(sum(runs), 0) AS int) FROM running WHERE key = ANY(keys)))
+    FROM json_each_text(CAST(CAST(:concurrency AS text) AS json)))) AS free
+  FROM turn WHERE has_locks),
+due AS MATERIALIZED (SELECT id, job {first_runs} LIMIT greatest((SELECT free FROM capacity), 0) FOR UPDATE SKIP LOCKED),
+claimed AS (
+  {start} WHERE id = ANY (ARRAY(SELECT id FROM due)) AND (SELECT bool_and(job = ANY(:limited)) FROM due)
+  RETURNING {columns})
+SELECT claimed.*, free FROM capacity LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR free <= 0"""
+_OTHER_PARTITIONS: Final = (
+    "partition_key = '' AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9)",
+    "partition_key > '' AND partition_key < :partition_key",
+    "partition_key > :partition_key",
+)
+
 # The rank comes first, because on MySQL each assignment sees the earlier ones.
 SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = {{order_key}} THEN order_rank
   WHEN state = 'running' THEN {OrderRank.STARTED}
@@ -102,6 +130,16 @@ class ChunkRow(NamedTuple):
     lost_attempts: int
     timeout: float | None
     length: int
+
+
+class SolePartition(NamedTuple):
+    """The only partition of a queue that has due runs, with no limits other than concurrency."""
+
+    key: str
+    concurrency: Mapping[str, int]
+    """The limit of each limit key."""
+    jobs: Sequence[str]
+    """The jobs whose runs belong in the partition, regardless of their payload and tenant."""
 
 
 class PartitionSql:
@@ -145,12 +183,10 @@ SELECT partition_key, available_at, id FROM {due} WHERE {in_queue} AND {waiting}
 ORDER BY priority, available_at LIMIT :each_most"""
             for waiting in syntax.is_waiting
         ]
+        first_runs = f"""FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND partition_key = :partition_key
+  AND available_at >= :since AND {claimable} ORDER BY priority, available_at"""
         self._claim_first = self._text(f"""
-{start_sql(syntax)} WHERE id = ANY (ARRAY(
-  SELECT id FROM {due} WHERE {in_queue} AND {syntax.is_waiting[0]} AND partition_key = :partition_key
-    AND available_at >= :since
-    AND {claimable}
-  ORDER BY priority, available_at LIMIT :most {skipping}))
+{start_sql(syntax)} WHERE id = ANY (ARRAY(SELECT id {first_runs} LIMIT :most {skipping}))
 RETURNING {CLAIMED_SQL}""")
         self._chunk = [
             f"""
@@ -189,6 +225,18 @@ LIMIT :most {skipping}"""
             "skip": self._text(f"SELECT {keys} {skipping}"),
             None: self._text(f"SELECT {keys}"),
         }
+        self._claim_sole_partition = _CLAIM_SOLE_PARTITION.format(
+            other_runs=", ".join(
+                f"(SELECT 1 FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND {others} AND {claimable} "
+                "ORDER BY partition_key LIMIT 1)"
+                for others in _OTHER_PARTITIONS
+            ),
+            lock_keys=self._keys["wait"].text,
+            running=RUNNING_LIMITED_SQL,
+            first_runs=first_runs,
+            start=start_sql(syntax, now),
+            columns=CLAIMED_SQL,
+        )
         self._add_keys = self._text(syntax.add_keys)
         self._save_keys = self._text(syntax.save_keys)
         self._count_running = self._text(f"""
@@ -322,8 +370,36 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             [run_ids] = self.first(connection, where, {partition_key: limit}, lambda _: since).values()
             return self.by_id.claim(connection, run_ids, owner, now)
         values = {**where, "partition_key": partition_key, "most": limit, "since": since, "owner": owner, "at": now}
-        claims = [row_to_claim(row) for row in connection.execute(self._claim_first, values)]
-        return sorted(claims, key=lambda claim: (claim.available_at, claim.run_id))
+        return _read_claims(connection.execute(self._claim_first, values))
+
+    def claim_sole_partition(
+        self,
+        connection: Connection,
+        where: Mapping[str, Any],
+        partition: SolePartition,
+        limit: int,
+        since: datetime,
+        owner: str,
+    ) -> list[Claim] | None:
+        """Lock a partition's keys and claim its first runs, in one round trip to PostgreSQL.
+
+        Returns:
+            The claims, an empty list if a limit is exhausted, or `None` if there is any
+            other reason that nothing was claimed.
+        """
+        values = {
+            **where,
+            "partition_key": partition.key,
+            "keys": list(partition.concurrency),
+            "concurrency": orjson.dumps(partition.concurrency).decode(),
+            "limited": partition.jobs,
+            "most": limit,
+            "since": since,
+            "owner": owner,
+        }
+        executions = [values | {"is_locking": True}, values | {"is_locking": False}]
+        rows = fetch_many(connection, self._text(self._claim_sole_partition), executions)
+        return _read_claims(row for row in rows if row[-1] > 0) if rows else None
 
     def lock_chunks(
         self, connection: Connection, where: Mapping[str, Any], sizes: Mapping[str, int]
@@ -422,6 +498,10 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
 
     def _pack(self, values: Sequence[str]) -> Any:
         return self._syntax.pack(values)
+
+
+def _read_claims(rows: Iterable[Any]) -> list[Claim]:
+    return sorted(map(row_to_claim, rows), key=lambda claim: (claim.available_at, claim.run_id))
 
 
 def _repeat(query: str) -> str:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
 from urllib.parse import unquote
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, TextClause
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DBAPIError
 
@@ -49,6 +50,27 @@ TransactionHint: TypeAlias = Literal["text", "one statement", "one write"]
 """
 
 TIMEOUT_SECONDS = 10.0
+
+
+class PipelinedConnection(ABC):
+    """A connection that can send several executions of a statement in one round trip."""
+
+    @abstractmethod
+    def fetch_many(self, statement: TextClause, parameters: Sequence[Mapping[str, Any]]) -> list[Any]:
+        """Implement the function `fetch_many`, atomically even in autocommit mode."""
+
+
+def fetch_many(
+    connection: Connection | PipelinedConnection, statement: TextClause, parameters: Sequence[Mapping[str, Any]]
+) -> list[Any]:
+    """Execute a statement once per set of parameters, in order, and return all rows.
+
+    The executions share a transaction, and count as `"one statement"`. Under READ
+    COMMITTED, each has its own snapshot.
+    """
+    if isinstance(connection, PipelinedConnection):
+        return connection.fetch_many(statement, parameters)
+    return [row for values in parameters for row in connection.execute(statement, values)]
 
 
 class FileLocked(StoreUnavailable):

@@ -60,6 +60,8 @@ class Dialect(ABC):
     """Whether opening a store brings its schema up to date."""
     has_notifications = False
     """Whether the database can notify other processes of commits. If not, they poll."""
+    has_pipelining = False
+    """Whether the store's connections can be a `PipelinedConnection`."""
     may_have_local_locks = False
     """Whether the server may be in a cluster that replicates writes but not locks, such as Galera."""
     syntax: SqlSyntax
@@ -124,8 +126,13 @@ class Dialect(ABC):
         return False
 
     @abstractmethod
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
-        """Claim due runs, skipping rows that another transaction has locked."""
+    def claim_due(
+        self, connection: Connection, namespace: str, requests: Sequence[ClaimRequest], owner: str
+    ) -> list[ClaimResult]:
+        """Claim due runs, skipping rows that another transaction has locked.
+
+        The requests are for different queues, and agree on `poison_candidates`.
+        """
 
     @abstractmethod
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:

@@ -38,6 +38,7 @@ class Search(NamedTuple):
     since: list[datetime]
     is_complete: bool
     started_at: float
+    group_size: int
 
 
 class ScanCursor:
@@ -59,16 +60,22 @@ class ScanCursor:
         self._is_slow = False
         self._next_full_scan = 0.0
 
-    def begin(self, *, allow_full_scan: bool = True) -> Search:
+    def begin(self, *, allow_full_scan: bool = True, group_size: int = 1) -> Search:
         """Start a scan, which begins at the cursor if the last full scan was slow.
 
         Without `allow_full_scan`, a slow full scan is never repeated. Finding the runs
-        before the cursor is then left to another caller.
+        before the cursor is then left to another caller. `group_size` is the number of
+        scans that are sent together, and that therefore share the elapsed time.
         """
         now = self._monotonic()
         if self._is_slow and (now < self._next_full_scan or not allow_full_scan):
-            return Search([position - SLACK for position in self._positions], is_complete=False, started_at=now)
-        return Search(self._full_scan_start, is_complete=True, started_at=now)
+            return Search(
+                [position - SLACK for position in self._positions],
+                is_complete=False,
+                started_at=now,
+                group_size=group_size,
+            )
+        return Search(self._full_scan_start, is_complete=True, started_at=now, group_size=group_size)
 
     def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
         """Advance the cursor after a scan, and return whether the scan was slow.
@@ -87,10 +94,11 @@ class ScanCursor:
             self._positions[priority] = position if search.is_complete else max(self._positions[priority], position)
         if now is not None:
             self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
+        is_slow = elapsed / search.group_size > self._slow_seconds
         if search.is_complete:
-            self._is_slow = elapsed > self._slow_seconds
+            self._is_slow = is_slow
             self._next_full_scan = search.started_at + max(FULL_SCAN_INTERVAL, elapsed / self._full_scan_share)
-        return elapsed > self._slow_seconds
+        return is_slow
 
 
 def scan_cursor(pacing: Pacing, *, priority_levels: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:

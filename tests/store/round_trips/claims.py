@@ -9,12 +9,12 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._jobs import Partitions, get_definition
-from actorjobs._model.claims import Claim
+from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.records import WorkerMetadata
 from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
-from tests.store.conformance.support import JOB, QUEUE, ending, settle, worker
+from tests.store.conformance.support import JOB, OWNER, QUEUE, ending, envelope, settle, worker
 from tests.store.conformance.support import accepted as accepted_without_partition
 from tests.store.round_trips.support import Trial, operation
 
@@ -35,6 +35,28 @@ def per_customer(trial: Trial, count: int = 1) -> list[Envelope]:
 async def measure_claim(trial: Trial, **fields: Any) -> Sequence[Claim]:
     with trial.measure():
         return await claim_runs(trial.store, **fields)
+
+
+@operation(at_most=5)
+async def claim_from_queues(trial: Trial) -> None:
+    """Claim from queues of which every other one has only a delayed run."""
+    envelopes = [envelope(queue=f"queue-{number}", delay=3600 * (number % 2)) for number in range(trial.size)]
+    await accepted_without_partition(trial.store, *envelopes)
+    with trial.measure():
+        requests = [ClaimRequest(queue=item.queue, jobs={JOB: 1}, limit=2) for item in envelopes]
+        results = await trial.store.attempts.claim_due(requests, OWNER)
+    for item, result in zip(envelopes, results, strict=True):
+        assert [claim.run_id for claim in result.claims] == ([] if item.delay else [item.id])
+        assert bool(result.next_due) == bool(item.delay)
+
+
+@operation(at_most=10)
+async def claim_with_shared_concurrency(trial: Trial) -> None:
+    store = await set_limits(trial.store, aj.Concurrency(trial.size))
+    await accepted(store, *per_customer(trial, 2))
+    await claim_runs(store, 1)
+    assert len(await measure_claim(trial)) == trial.size - 1
+    assert trial.round_trips == 1 or not trial.url.startswith("postgres")
 
 
 @operation("concurrency", limits=[CONCURRENCY])

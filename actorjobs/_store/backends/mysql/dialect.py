@@ -25,6 +25,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState, has_exclusive_key
+from actorjobs._store.backends.mysql import claims
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.inserts import DUPLICATE_ENTRY, Insertion, select_keys
@@ -41,7 +42,6 @@ from actorjobs._store.sql.rows import (
     pack_row,
     settled_row,
     split_by_size,
-    waiting_row_to_claim,
 )
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
@@ -137,34 +137,15 @@ class MysqlDialect(Dialect):
                 raise
             return False
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
-        where = (namespace, request.queue)
-        levels = [_sanitize_level(level) for level in connection.exec_driver_sql(sql.EARLIEST, where * 4)]
-        if not levels or not request.jobs:
-            return ClaimResult(claims=())
-        now = to_naive(self._clock.now()) if self.binds_time else levels[0][0]
-        if request.poison_candidates:
-            query = sql.DUE_POISON_CANDIDATES.format(jobs=_placeholders(request.jobs))
-            versions = orjson.dumps(dict(request.jobs)).decode()
-            rows = list(connection.exec_driver_sql(query, (*where, now, now, *request.jobs, versions, request.limit)))
-        else:
-            cursor = self._cursors[namespace, request.queue, request.poison_candidates]
-            search = cursor.begin()
-            rows = _lock_due_runs(connection, where, request, levels, now, search.since)
-            scanned_until = from_naive(now) if len(rows) < request.limit else None
-            cursor.end(search, ((row.priority, from_naive(row.available_at)) for row in rows), scanned_until)
-        if rows:
-            ids = [row.id for row in rows]
-            connection.exec_driver_sql(sql.CLAIM.format(ids=_placeholders(ids)), (now, owner, *ids))
-        claims = [waiting_row_to_claim(row, owner, from_naive(now), from_naive) for row in rows]
-        if claims or request.poison_candidates:
-            return ClaimResult(claims=claims, next_due=0.0 if claims else None)
-        if any(at is not None and at <= now for level in levels for at in level[2:]):
-            return _read_next_due(connection, where, now)
-        return ClaimResult(claims=claims, next_due=_seconds_until_due(levels, now))
+    def claim_due(
+        self, connection: Connection, namespace: str, requests: Sequence[ClaimRequest], owner: str
+    ) -> list[ClaimResult]:
+        now = to_naive(self._clock.now()) if self.binds_time else None
+        cursors = [self._cursors[namespace, request.queue, False] for request in requests]
+        return claims.claim_due(connection, namespace, list(zip(requests, cursors, strict=True)), owner, now)
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
-        return _read_next_due(connection, (namespace, queue), to_naive(self.now(connection)))
+        return claims.next_due(connection, namespace, queue, to_naive(self.now(connection)))
 
     def set_keys(
         self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
@@ -341,81 +322,6 @@ def _take_large_values(row: dict[str, Any], *names: str) -> dict[str, str]:
     large: dict[str, str] = {name: row[name] for name in names if max_bytes([row[name]]) > MAX_STATEMENT_SIZE}
     row.update(dict.fromkeys(large))
     return large
-
-
-def _read_next_due(connection: Connection, where: tuple[str, str], now: datetime) -> ClaimResult:
-    """Read the next due time, and whether a suspected poison run is due.
-
-    `now` must be a naive timestamp.
-    """
-    levels = [_sanitize_level(level) for level in connection.exec_driver_sql(sql.LATER, (*(*where, now) * 3, *where))]
-    has_poison_candidates = connection.exec_driver_sql(sql.POISON_CANDIDATE_DUE, (*where, now)).first() is not None
-    return ClaimResult(claims=(), next_due=_seconds_until_due(levels, now), has_poison_candidates=has_poison_candidates)
-
-
-def _sanitize_level(level: Sequence[Any]) -> Sequence[Any]:
-    """Replace zero dates in corrupt rows with timestamps that Python can compare."""
-    now, priority, *earliest = level
-    return (now, priority, *(None if at is None else to_naive(from_naive(at)) for at in earliest))
-
-
-def _seconds_until_due(levels: Sequence[Any], now: datetime) -> float | None:
-    due_times = [at for level in levels for at in level[2:] if at is not None]
-    return (min(due_times) - now).total_seconds() if due_times else None
-
-
-def _lock_due_runs(
-    connection: Connection,
-    where: tuple[str, str],
-    request: ClaimRequest,
-    levels: Sequence[Any],
-    now: datetime,
-    since: Sequence[datetime],
-) -> list[Any]:
-    """Lock and return due runs, ordered by priority and then by due time.
-
-    Only the priority levels that have due runs are queried.
-    """
-    due: list[Any] = []
-    query = sql.DUE.format(jobs=_placeholders(request.jobs))
-    versions = orjson.dumps(dict(request.jobs)).decode()
-    for _, priority, *earliest in levels:
-        remaining = request.limit - len(due)
-        if remaining <= 0:
-            break
-        level_rows: list[Any] = []
-        for state, at in zip(sql.WAITING_STATES, earliest, strict=True):
-            if at is not None and at <= now:
-                values = (*where, state, priority, to_naive(since[int(priority)]), now, now, *request.jobs, versions)
-                level_rows += _lock_candidates(connection, query, values, (state, now, now, versions), remaining)
-        due += sorted(level_rows, key=lambda row: (from_naive(row.available_at), row.id))[:remaining]
-    return due
-
-
-def _lock_candidates(
-    connection: Connection, query: str, values: tuple[Any, ...], recheck_values: tuple[Any, ...], remaining: int
-) -> Sequence[Any]:
-    """Lock up to `remaining` runs from a query, retrying if all are locked elsewhere.
-
-    The query itself takes no locks. MariaDB would keep a lock on every row that it
-    scans, which would hide runs from workers that have other jobs.
-    """
-    tried: set[bytes] = set()
-    while True:
-        candidates: Sequence[bytes] = (
-            connection.exec_driver_sql(query, (*values, remaining + 2 * len(tried))).scalars().all()
-        )
-        ids = [run_id for run_id in candidates if run_id not in tried]
-        rows = (
-            connection.exec_driver_sql(
-                sql.LOCK.format(ids=_placeholders(ids)), (*ids, *recheck_values, remaining)
-            ).fetchall()
-            if ids
-            else ()
-        )
-        if rows or not ids:
-            return rows
-        tried.update(ids)
 
 
 def _placeholders(values: Sized, placeholder: str = "%s") -> str:

@@ -54,7 +54,7 @@ def _build_earliest_query(condition: str) -> str:
     priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in PRIORITIES)
     return f"""
 SELECT UTC_TIMESTAMP(6), levels.priority, {earliest}
-FROM ({priorities}) levels WHERE NOT {IS_PAUSED} ORDER BY levels.priority DESC"""
+FROM ({priorities}) levels WHERE NOT {IS_PAUSED}"""
 
 
 EARLIEST = _build_earliest_query("")
@@ -67,13 +67,13 @@ IS_KNOWN = """(version = 1
 
 DUE = f"""
 SELECT id {FROM_DUE_INDEX} = %s AND partition_key = '' AND priority = %s AND available_at >= %s AND available_at <= %s
-  AND {CLAIMABLE} AND lost_attempts < 2 AND job IN ({{jobs}}) AND {IS_KNOWN}
+  AND {CLAIMABLE} AND lost_attempts < 2 AND job IN ({{}}) AND {IS_KNOWN}
 ORDER BY available_at LIMIT %s
 """
 
 LOCK = f"""
 SELECT {CLAIMED_SQL} FROM actorjobs_runs FORCE INDEX (PRIMARY)
-WHERE id IN ({{ids}}) AND state = %s AND partition_key = '' AND available_at <= %s AND {CLAIMABLE} AND {IS_KNOWN}
+WHERE id IN ({{}}) AND state = %s AND partition_key = '' AND available_at <= %s AND {CLAIMABLE} AND {IS_KNOWN}
 LIMIT %s FOR UPDATE SKIP LOCKED
 """
 
@@ -82,7 +82,7 @@ WHERE namespace = %s AND queue = %s AND lost_attempts >= 2 AND {WAITING_SQL} AND
 
 DUE_POISON_CANDIDATES = f"""
 SELECT {CLAIMED_SQL} {POISON_CANDIDATE} AND partition_key = ''
-  AND {CLAIMABLE} AND job IN ({{jobs}}) AND {IS_KNOWN}
+  AND {CLAIMABLE} AND job IN ({{}}) AND {IS_KNOWN}
 ORDER BY priority DESC, available_at LIMIT %s FOR UPDATE SKIP LOCKED
 """
 
@@ -91,7 +91,7 @@ POISON_CANDIDATE_DUE = f"SELECT 1 {POISON_CANDIDATE} LIMIT 1"
 CLAIM = f"""
 UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = %s, claimed_by = %s,
   attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=ID_TEXT)}
-WHERE id IN ({{ids}})
+WHERE id IN ({{}})
 """
 
 SET_KEYS = f"""

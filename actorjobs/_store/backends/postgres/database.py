@@ -11,7 +11,7 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -38,7 +38,14 @@ from actorjobs._store.backends.url_options import (
 )
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
 from actorjobs._store.sql.credentials import CredentialSource
-from actorjobs._store.sql.database import MarkHealthy, OnError, OnNotification, TransactionHint, in_background
+from actorjobs._store.sql.database import (
+    MarkHealthy,
+    OnError,
+    OnNotification,
+    PipelinedConnection,
+    TransactionHint,
+    in_background,
+)
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
     LISTENER_KEY,
@@ -76,7 +83,7 @@ DEFAULT_PORT = 5432
 _SESSION_ATTRIBUTES = ("any", "read-write", "read-only", "primary", "standby", "prefer-standby")
 
 
-class _Direct:
+class _Direct(PipelinedConnection):
     """A stand-in for a connection that sends text statements straight to the driver.
 
     Each statement autocommits, except inside `begin`, where all statements share one
@@ -96,6 +103,9 @@ class _Direct:
         if not isinstance(statement, TextClause):
             with self._engine.connect() as connection:
                 return connection.execute(statement, values).freeze()()
+        return self.fetch_many(statement, [values])
+
+    def fetch_many(self, statement: TextClause, parameters: Sequence[Mapping[str, Any]]) -> list[Any]:
         if statement not in self._compiled:
             dialect = self._engine.dialect
             compiled: Any = statement.compile(dialect=dialect)
@@ -103,11 +113,17 @@ class _Direct:
             processors = [(name, types[name].bind_processor(dialect)) for name in compiled.positiontup]
             self._compiled[statement] = (str(compiled), processors)
         sql, processors = self._compiled[statement]
-        arguments = [process(values[name]) if process else values[name] for name, process in processors]
+        arguments = [
+            [process(values[name]) if process else values[name] for name, process in processors]
+            for values in parameters
+        ]
         pooled: Any = self._pooled or self._engine.pool.connect()
         driver = pooled.driver_connection
         try:
-            return await_only(driver.fetch(sql, *arguments))
+            rows: list[Any] = await_only(
+                driver.fetch(sql, *arguments[0]) if len(arguments) == 1 else driver.fetchmany(sql, arguments)
+            )
+            return rows
         except BaseException as error:
             has_response = hasattr(error, "sqlstate") or isinstance(error, ValueError)
             # After a cancellation or timeout, the connection may still be busy.

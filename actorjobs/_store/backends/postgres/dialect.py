@@ -56,6 +56,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
+from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys
 from actorjobs._store.sql.new_rows import (
     COLUMNS,
@@ -76,6 +77,7 @@ from actorjobs._store.sql.rows import (
     settled_row,
     split_by_size,
 )
+from actorjobs._store.sql.scan_cursor import Search
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
@@ -289,7 +291,7 @@ def _build_claim(lost_attempts: str) -> str:
     """Build the claim statement, given the comparison operator for `lost_attempts`.
 
     If `MAX_CONCURRENT_CLAIMS` other claims are running, the statement returns one row
-    of NULLs.
+    of NULLs. The last column of every row is the queue.
 
     It does one index seek per priority, highest first, and stops at the limit. A single
     ordered scan would read every higher-priority run that is not due yet.
@@ -318,8 +320,21 @@ claimed AS (
     attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
   WHERE r.id = ANY (ARRAY(SELECT id FROM due))
   RETURNING {CLAIMED_SQL})
-SELECT claimed.* FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_owned
+SELECT claimed.*, CAST(:queue AS varchar) AS requested
+FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_owned
 """
+
+
+def _claim_parameters(request: ClaimRequest, search: Search) -> dict[str, Any]:
+    return {
+        "queue": request.queue,
+        "jobs": list(request.jobs),
+        "versions": orjson.dumps(dict(request.jobs)).decode(),
+        "limit": request.limit,
+        # Send text, because an array of timestamps makes asyncpg read the catalog,
+        # which takes 13 ms per new connection.
+        "since": [moment.isoformat() for moment in search.since],
+    }
 
 
 _CLAIM_DUE = _build_claim("<")
@@ -469,6 +484,7 @@ class PostgresDialect(Dialect):
     """The PostgreSQL dialect, which uses server time unless the clock is virtual."""
 
     has_notifications = True
+    has_pipelining = True
     syntax = SYNTAX
     insert_into = staticmethod(postgresql.insert)
 
@@ -554,21 +570,41 @@ class PostgresDialect(Dialect):
             values["lock_timeout"] = f"{1000 * lock_timeout:.0f}ms"
         return any(row[0] for row in list(connection.execute(_build_insert_one(tuple(values), schema), values)))
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
-        where = {"ns": namespace, "queue": request.queue} | self._time_parameters()
-        statement = self._claim_poison_candidates if request.poison_candidates else self._claim
-        versions = orjson.dumps(dict(request.jobs)).decode()
-        values = where | {"jobs": list(request.jobs), "versions": versions, "limit": request.limit, "owner": owner}
-        cursor = self._cursors[namespace, request.queue, request.poison_candidates]
-        search = cursor.begin(allow_full_scan=request.include_next_due)
-        # Send text, because an array of timestamps makes asyncpg read the catalog,
-        # which takes 13 ms per new connection.
-        since = [moment.isoformat() for moment in search.since]
-        rows = list(connection.execute(statement, values | {"since": since}))
+    def claim_due(
+        self, connection: Connection, namespace: str, requests: Sequence[ClaimRequest], owner: str
+    ) -> list[ClaimResult]:
+        searches: dict[str, Search] = {}
+        parameters: list[dict[str, Any]] = []
+        where = {"ns": namespace, "owner": owner} | self._time_parameters()
+        for request in requests:
+            cursor = self._cursors[namespace, request.queue, request.poison_candidates]
+            searches[request.queue] = cursor.begin(allow_full_scan=request.include_next_due, group_size=len(requests))
+            parameters.append(where | _claim_parameters(request, searches[request.queue]))
+        rows: dict[str, list[Any]] = {queue: [] for queue in searches}
+        claim = self._claim_poison_candidates if requests[0].poison_candidates else self._claim
+        for row in fetch_many(connection, claim, parameters):
+            rows[row[-1]].append(row)
+        results = {
+            request.queue: result
+            for request in requests
+            if (result := self._read_claims(namespace, request, searches[request.queue], rows[request.queue]))
+        }
+        empty = [queue for queue in searches if queue not in results]
+        later = fetch_many(connection, self._next, [where | {"queue": queue} for queue in empty]) if empty else []
+        for queue, (next_due, has_poison_candidates, now) in zip(empty, later, strict=True):
+            self._cursors[namespace, queue, False].end(searches[queue], (), now)
+            results[queue] = ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+        return [results[queue] for queue in searches]
+
+    def _read_claims(
+        self, namespace: str, request: ClaimRequest, search: Search, rows: Sequence[Any]
+    ) -> ClaimResult | None:
+        """Return the result of a claim, or `None` if it needs the queue's next due time."""
         backoff = self._backoffs.pop(request.queue, INITIAL_BACKOFF)
-        if len(rows) == 1 and not any(rows[0]):
+        if len(rows) == 1 and not any(rows[0][:-1]):
             self._backoffs[request.queue] = min(2 * backoff, MAX_BACKOFF)
             return ClaimResult(claims=(), next_due=backoff * random.uniform(0.2, 1.0))
+        cursor = self._cursors[namespace, request.queue, request.poison_candidates]
         claims = [row_to_claim(row) for row in rows]
         if claims or request.poison_candidates:
             now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
@@ -580,11 +616,7 @@ class PostgresDialect(Dialect):
             return ClaimResult(claims=claims, next_due=0.0 if expects_more else None)
         # After a slow scan, query the next due time even if it was not requested. The
         # query also returns the server's time, which is needed to advance the cursor.
-        if not cursor.end(search, ()) and not request.include_next_due:
-            return ClaimResult(claims=())
-        [(next_due, has_poison_candidates, now)] = connection.execute(self._next, where)
-        cursor.end(search, (), now)
-        return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+        return None if cursor.end(search, ()) or request.include_next_due else ClaimResult(claims=())
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         where = {"ns": namespace, "queue": queue} | self._time_parameters()

@@ -200,7 +200,12 @@ class SqliteDialect(Dialect):
             ids += (read_id(row[0]) for row in cursor.fetchall())
         return ids
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
+    def claim_due(
+        self, connection: Connection, namespace: str, requests: Sequence[ClaimRequest], owner: str
+    ) -> list[ClaimResult]:
+        return [self._claim(connection, namespace, request, owner) for request in requests]
+
+    def _claim(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         now = to_micros(self._clock.now())
         jobs = orjson.dumps(dict(request.jobs)).decode()
         where = {"ns": namespace, "queue": request.queue, "now": now, "limit": request.limit, "jobs": jobs}
