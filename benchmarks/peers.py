@@ -9,14 +9,18 @@ is skipped, with a reason, if it is not installed or its server is missing.
 
 `--write` updates the tables in benchmarks/README.md and the chart in the main README.
 `--from` loads the results from files instead of measuring.
+
+`--round-trip MS` puts a proxy with that latency in front of every server. `--write` then
+updates only the tables for that latency.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from dataclasses import replace
 
-from benchmarks.harness.command import existing_file, parse
+from benchmarks.harness.command import existing_file, non_negative_float, parse
 from benchmarks.harness.environments import (
     ENVIRONMENTS,
     NotInstallable,
@@ -34,8 +38,6 @@ from benchmarks.systems import SYSTEMS, System, find_system, peers, reference_sy
 
 README = ROOT / "benchmarks" / "README.md"
 CHART = ROOT / "docs" / "images" / "speed.svg"
-BEGIN = "<!-- table -->"
-END = "<!-- end of table -->"
 
 
 def main() -> None:
@@ -44,9 +46,10 @@ def main() -> None:
         install_all(args.systems)
         return
     if args.stored is None:
-        report = new_report(args.repeat)
+        report = replace(new_report(args.repeat), round_trip_ms=args.round_trip)
         record_environments(args.systems, report)
-        measure(args.systems, args.workloads, read_size(args), report, args.json)
+        systems = [replace(system, round_trip_ms=args.round_trip) for system in args.systems]
+        measure(systems, args.workloads, read_size(args), report, args.json)
     else:
         report = Report.load(*args.stored)
     finish(report, args.json)
@@ -59,6 +62,13 @@ def _parser() -> argparse.ArgumentParser:
     default = [*reference_systems(), *peers()]
     parser.add_argument("--systems", nargs="+", type=_system, default=default, metavar="NAME", help=", ".join(SYSTEMS))
     add_options(parser, workloads=list(WORKLOADS))
+    parser.add_argument(
+        "--round-trip",
+        type=non_negative_float,
+        default=0.0,
+        metavar="MS",
+        help="add this network latency to every server",
+    )
     parser.add_argument("--install", action="store_true", help="install the peers in .bench/")
     parser.add_argument(
         "--from", dest="stored", type=existing_file, nargs="+", metavar="FILE", help="load results from these files"
@@ -105,21 +115,29 @@ def _format_versions(name: str) -> str:
 
 
 def write(report: Report) -> None:
-    """Update the README tables, and the chart if the report includes `noop`."""
-    README.write_text(replace_tables(README.read_text(encoding="utf-8"), render(report)), encoding="utf-8")
-    print_line(f"\nUpdated {README}")
+    """Update the README tables, and the chart if the report includes `noop` without added latency."""
+    if report.round_trip_ms:
+        write_tables(render(report), f"table at {report.round_trip_ms:g} ms")
+        return
+    write_tables(render(report), "table")
     if "noop" in report.workloads():
         CHART.write_text(chart(report), encoding="utf-8")
         print_line(f"Updated {CHART}")
 
 
-def replace_tables(text: str, tables: str) -> str:
-    """Replace the text between the two table markers with `tables`."""
-    before, begin, rest = text.partition(BEGIN)
-    _, end, after = rest.partition(END)
+def write_tables(tables: str, name: str) -> None:
+    README.write_text(replace_tables(README.read_text(encoding="utf-8"), tables, name), encoding="utf-8")
+    print_line(f"\nUpdated {README}")
+
+
+def replace_tables(text: str, tables: str, name: str = "table") -> str:
+    """Replace the text between the two markers of that name with `tables`."""
+    markers = f"<!-- {name} -->", f"<!-- end of {name} -->"
+    before, begin, rest = text.partition(markers[0])
+    _, end, after = rest.partition(markers[1])
     if not begin or not end:
-        raise ValueError(f"The table markers are missing. Expected {BEGIN} and {END}.")
-    return f"{before}{BEGIN}\n\n{tables}\n\n{END}{after}"
+        raise ValueError(f"The table markers are missing. Expected {' and '.join(markers)}.")
+    return f"{before}{begin}\n\n{tables}\n\n{end}{after}"
 
 
 if __name__ == "__main__":

@@ -12,12 +12,14 @@ import sys
 import tempfile
 import time
 import uuid
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Self
 
 from benchmarks.harness import servers
 from benchmarks.harness.builds import build_directory
+from benchmarks.harness.delay import delayed
 from benchmarks.harness.environments import interpreter_path
 from benchmarks.harness.plan import CONCURRENCY, DIRECTORY, Plan, Produced, ProduceRequest, bare_environment
 from benchmarks.harness.recorder import Recording
@@ -62,6 +64,8 @@ class Trial:
         self._worker: subprocess.Popen[bytes] | None = None
         self._log: IO[bytes] | None = None
         self._store: str | None = None
+        self._proxies = ExitStack()
+        self._delayed_plan: Plan | None = None
         self.settings: dict[str, str] = {}
         """Extra environment variables for the child processes."""
 
@@ -75,6 +79,10 @@ class Trial:
             self._broker_pid = servers.process(self.system.broker)
             self._database_pid = servers.process(self.system.store)
             self._run("prepare", timeout=PREPARE_SECONDS)
+            if self.system.round_trip_ms:
+                self._delayed_plan = replace(
+                    self.plan, store=self._delay(self.plan.store), broker=self._delay(self.plan.broker)
+                )
         except BaseException:
             self.close()
             raise
@@ -100,9 +108,15 @@ class Trial:
             has_session=self.system.has_session,
         )
 
+    def _delay(self, url: str | None) -> str | None:
+        if url is None or url.startswith(SQLITE):
+            return url
+        return self._proxies.enter_context(delayed(url, self.system.round_trip_ms))
+
     def close(self) -> None:
         """Stop the worker and delete the trial's resources. This is idempotent."""
         self.stop_worker()
+        self._proxies.close()
         plan = getattr(self, "plan", None)
         if plan is not None and plan.broker is not None:
             asyncio.run(self._clean_broker(plan))
@@ -149,7 +163,7 @@ class Trial:
 
     @property
     def _environment(self) -> dict[str, str]:
-        return bare_environment() | self.plan.environment() | self.settings
+        return bare_environment() | (self._delayed_plan or self.plan).environment() | self.settings
 
     # Worker
 

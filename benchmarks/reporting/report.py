@@ -43,6 +43,7 @@ class Report:
     skipped: dict[str, str] = field(default_factory=dict[str, str])
     """The reason for each skipped system, keyed by name."""
     versions: dict[str, str] = field(default_factory=dict[str, str])
+    round_trip_ms: float = 0.0
 
     def to_json(self) -> str:
         return json.dumps(asdict(self), indent=1) + "\n"
@@ -57,6 +58,8 @@ class Report:
     def load(cls, *paths: Path) -> Report:
         """Load and merge reports, renumbering the repeats so that they stay distinct."""
         reports = [cls.from_json(path.read_text(encoding="utf-8")) for path in paths]
+        if len({report.round_trip_ms for report in reports}) > 1:
+            raise ValueError("Expected reports with the same round trip, got several. Load them separately.")
         merged = reports[0]
         for report in reports[1:]:
             before = {name: merged.repeat_count(name) for name in merged.workloads()}
@@ -146,14 +149,15 @@ def render(report: Report) -> str:
     """Render all workloads, skipped systems and failures as Markdown."""
     note = NOTE.format(repeats=report.repeat_range)
     is_compared = _has_comparison(trial.system for trial in report.measured)
-    parts = [_describe_session(report), f"{note} {RATIOS}" if is_compared else note]
+    parts = [describe_session(report), f"{note} {RATIOS}" if is_compared else note]
     for workload in report.workloads():
-        parts += [f"### {workload}: {WORKLOADS[workload].title}", _workload_table(report, workload)]
+        name = f"{workload} at {report.round_trip_ms:g} ms" if report.round_trip_ms else workload
+        parts += [f"### {name}: {WORKLOADS[workload].title}", _workload_table(report, workload)]
     parts += [f"- {line}" for line in _skips_and_failures(report)]
     return "\n\n".join(parts)
 
 
-def _describe_session(report: Report) -> str:
+def describe_session(report: Report) -> str:
     machine = report.machine
     processor = machine.get("processor", "unknown")
     versions = ", ".join(f"{name} {version}" for name, version in report.versions.items())
@@ -161,6 +165,8 @@ def _describe_session(report: Report) -> str:
         f"Measured: {report.when}. Machine: {machine['cores']} cores ({processor}), Python {machine['python']}, "
         f"{machine['system']}, initial load {machine['load'][0]}."
     )
+    if report.round_trip_ms:
+        session += f" Added round trip: {report.round_trip_ms:g} ms."
     return f"{session} Versions: {versions}." if versions else session
 
 

@@ -48,6 +48,8 @@ class System:
     """Whether every span is recorded and exported in batches."""
     has_session: bool = False
     """Whether each dispatch joins an application transaction, which then commits."""
+    round_trip_ms: float = 0.0
+    """The latency to add to every round trip to the database or the broker."""
     unsupported: frozenset[str] = frozenset()
     """The workloads that the system cannot run."""
     share: float = 1.0

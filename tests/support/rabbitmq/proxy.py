@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from tests.support.ports import free_port
 
 CHUNK = 65536
+DEFAULT_PORTS = {"postgresql": 5432, "postgres": 5432, "mysql": 3306, "mariadb": 3306}
 RESET = struct.pack("ii", 1, 0)
 """A zero SO_LINGER, which makes close send RST and discard unsent data."""
 
@@ -52,7 +53,7 @@ class Proxy:
 
     def __init__(self, target: str) -> None:
         parts = urlsplit(target)
-        self._target = (parts.hostname or "127.0.0.1", parts.port or 5672)
+        self._target = (parts.hostname or "127.0.0.1", parts.port or DEFAULT_PORTS.get(parts.scheme, 5672))
         self.port = free_port()
         credentials, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{credentials}{at}127.0.0.1:{self.port}").geturl()
@@ -218,7 +219,8 @@ async def _deliver(
 
 
 def _bind(port: int) -> socket.socket:
-    bound = socket.socket()
+    # Without the protocol, asyncio does not set TCP_NODELAY on accepted sockets.
+    bound = socket.socket(proto=socket.IPPROTO_TCP)
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     bound.bind(("127.0.0.1", port))
     return bound
