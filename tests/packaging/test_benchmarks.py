@@ -9,16 +9,20 @@ import socket
 import string
 import sys
 import threading
+import time
 import xml.etree.ElementTree as ElementTree
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from benchmarks import peers
 from benchmarks.features.schedulers import COMMANDS
 from benchmarks.harness import handlers
+from benchmarks.harness.delay import delayed
 from benchmarks.harness.environments import ENVIRONMENTS, is_installed, missing_reason
 from benchmarks.harness.plan import ROOT, Message, Plan, ProduceRequest
 from benchmarks.harness.producer import produce
@@ -276,17 +280,42 @@ def test_chart_rejects_an_empty_report() -> None:
 
 
 def test_tables_go_between_the_markers() -> None:
-    text = f"before\n{peers.BEGIN}\nold\n{peers.END}\nafter\n"
+    text = "before\n<!-- table -->\nold\n<!-- end of table -->\nafter\n"
     new = peers.replace_tables(text, "new")
-    assert new == f"before\n{peers.BEGIN}\n\nnew\n\n{peers.END}\nafter\n"
+    assert new == "before\n<!-- table -->\n\nnew\n\n<!-- end of table -->\nafter\n"
     assert peers.replace_tables(new, "new") == new
     with pytest.raises(ValueError, match="table markers are missing"):
         peers.replace_tables("nothing here", "new")
 
 
-def test_readme_has_table_markers() -> None:
+@pytest.mark.parametrize("name", ["table", "table at 1 ms", "table at 5 ms", "table of claims"])
+def test_readme_has_table_markers(name: str) -> None:
     readme = peers.README.read_text(encoding="utf-8")
-    assert "new" in peers.replace_tables(readme, "new")
+    assert "new" in peers.replace_tables(readme, "new", name)
+
+
+def test_results_with_latency_replace_only_their_own_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    local = "<!-- table -->local<!-- end of table -->"
+    monkeypatch.setattr(peers, "README", tmp_path / "README.md")
+    peers.README.write_text(f"{local}<!-- table at 5 ms --><!-- end of table at 5 ms -->", encoding="utf-8")
+    peers.write(replace(make_report(), round_trip_ms=5.0))
+    written = peers.README.read_text(encoding="utf-8")
+    assert written.startswith(local)
+    assert "Added round trip: 5 ms." in written
+
+
+def test_proxy_delays_a_round_trip() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        delayed(f"tcp://127.0.0.1:{server.getsockname()[1]}", 50) as url,
+        socket.create_connection(("127.0.0.1", urlsplit(url).port or 0)) as client,
+        server.accept()[0] as accepted,
+    ):
+        started = time.monotonic()
+        client.sendall(b"x")
+        accepted.sendall(accepted.recv(1))
+        assert client.recv(1) == b"x"
+        assert time.monotonic() - started > 0.049
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
