@@ -59,8 +59,7 @@ class OpenTopology:
         async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
             declarer = self._rabbitmq.Declarer(self._topology, on_mismatch="error")
             await declarer.shared(connection)
-            for queue in self.queues:
-                await declarer.queue(connection, queue)
+            await declarer.queue(connection, *self.queues)
 
     async def delete(self) -> None:
         """Delete the resources, including the messages in the queues."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any
 from uuid import uuid4
 
 import pytest
+from aiormq import Channel
 
 from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, describe_resource, parse_broker_url
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, call_driver
@@ -33,6 +35,36 @@ async def test_declaration_is_idempotent(connection: Connection, topology: Topol
         await declarer.shared(connection)
         await declarer.queue(connection, "work")
     assert await declarer.verify(connection, ["work"]) == []
+
+
+@pytest.mark.core
+async def test_declaration_takes_few_round_trips(
+    connection: Connection, topology: Topology, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frames: list[object] = []
+    rpc: Any = Channel.rpc
+
+    def record(channel: Channel, frame: object, **options: Any) -> object:
+        frames.append(frame)
+        return rpc(channel, frame, **options)
+
+    monkeypatch.setattr(Channel, "rpc", record)
+    queues = [f"work-{number}" for number in range(10)]
+    declarer = Declarer(topology)
+    await declarer.shared(connection)
+    await declarer.queue(connection, *queues)
+    # Each call opens a channel, declares, and closes the channel.
+    assert sum(not getattr(frame, "nowait", False) for frame in frames) == 6
+    assert await declarer.verify(connection, queues) == []
+
+
+async def test_rejection_amid_pipelined_requests_keeps_the_connection(
+    connection: Connection, topology: Topology
+) -> None:
+    declarer = Declarer(topology, declare_missing=False)
+    for count in range(1, 300, 3):
+        with pytest.raises(TopologyMismatch, match=r"q\.work-0 is missing"):
+            await declarer.queue(connection, *(f"work-{number}" for number in range(count)))
 
 
 async def test_verify_reports_missing_resources_without_creating_them(

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
 from aiormq.abc import AbstractChannel
 from aiormq.exceptions import (
     ChannelAccessRefused,
+    ChannelInvalidStateError,
     ChannelLockedResource,
     ChannelNotFoundEntity,
     ChannelPreconditionFailed,
@@ -18,6 +20,7 @@ from aiormq.exceptions import (
 
 from actorjobs._brokers.notifier import BrokerDepth
 from actorjobs._brokers.rabbitmq.connection import (
+    TIMEOUT_SECONDS,
     BrokerLimitReached,
     Connection,
     call_driver,
@@ -77,19 +80,22 @@ class Declarer:
         """Declare the rejected-messages queue and the delay queues."""
         await self._declare(connection, self.topology.shared())
 
-    async def queue(self, connection: Connection, queue: str) -> None:
-        """Declare a work queue."""
-        await self._declare(connection, self.topology.queue(queue))
+    async def queue(self, connection: Connection, *queues: str) -> None:
+        """Declare work queues."""
+        await self._declare(connection, [resource for queue in queues for resource in self.topology.queue(queue)])
 
     async def _declare(self, connection: Connection, resources: Sequence[Resource]) -> None:
         """Declare resources on one channel, reopening it whenever a rejection closes it."""
+        if not self.declare_missing:  # AMQP has no passive way to check a binding.
+            resources = [resource for resource in resources if not isinstance(resource, Binding)]
+        if await _try_declare_all(connection, resources, passive=not self.declare_missing):
+            return
+        # Only separate requests reveal which resource was rejected.
         channel = await connection.channel()
         try:
             for resource in resources:
-                if not self.declare_missing and isinstance(resource, Binding):
-                    continue  # AMQP has no passive way to check a binding.
                 try:
-                    await _declare(channel, resource, passive=not self.declare_missing)
+                    await call_driver(_declare(channel, resource, passive=not self.declare_missing))
                 except _REJECTIONS as error:
                     self._handle_rejection(resource, error)
                     channel = await connection.channel()
@@ -176,7 +182,7 @@ async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str
 async def _try_declare(connection: Connection, resource: Resource, *, passive: bool) -> Exception | None:
     channel = await connection.channel()
     try:
-        await _declare(channel, resource, passive=passive)
+        await call_driver(_declare(channel, resource, passive=passive))
     except _REJECTIONS as error:
         return error
     else:
@@ -190,19 +196,36 @@ def _is_node_down(error: Exception) -> bool:
     return "home node" in str(error)
 
 
-async def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool) -> None:
+async def _try_declare_all(connection: Connection, resources: Sequence[Resource], *, passive: bool) -> bool:
+    """Declare resources in one round trip, and return whether RabbitMQ has accepted all of them."""
+    channel = await connection.channel()
+
+    async def send() -> bool:
+        # A channel handles requests in order and closes on an error, so the last reply confirms them all.
+        with suppress(ChannelInvalidStateError, *_REJECTIONS):
+            for resource in resources:
+                await _declare(channel, resource, passive=passive, nowait=resource is not resources[-1])
+            return True
+        return False
+
+    try:
+        # Each new quorum queue has to elect a leader.
+        queue_count = sum(isinstance(resource, BrokerQueue) for resource in resources)
+        return await call_driver(send(), timeout=TIMEOUT_SECONDS + queue_count)
+    finally:
+        await close_channel(channel)
+
+
+def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool, nowait: bool = False) -> Awaitable[Any]:
+    options: dict[str, Any] = {"durable": True, "passive": passive, "nowait": nowait}
     match resource:
         case Exchange(name, kind, arguments):
-            await call_driver(
-                channel.exchange_declare(
-                    name, exchange_type=kind, durable=True, passive=passive, arguments=dict(arguments)
-                )
-            )
+            return channel.exchange_declare(name, exchange_type=kind, arguments=dict(arguments), **options)
         case BrokerQueue(name, arguments):
-            await call_driver(channel.queue_declare(name, durable=True, passive=passive, arguments=dict(arguments)))
+            return channel.queue_declare(name, arguments=dict(arguments), **options)
         case Binding(source, target, key, targets_queue):
             bind: Callable[..., Awaitable[Any]] = channel.queue_bind if targets_queue else channel.exchange_bind
-            await call_driver(bind(target, source, key))
+            return bind(target, source, key, nowait=nowait)
 
 
 def _build_difference(resource: Resource, error: Exception) -> Difference:

@@ -256,11 +256,14 @@ class RabbitNotifier(Notifier):
     async def _consume(self, connection: Connection) -> None:
         """Consume each queue in its own task, until one task loses the connection."""
         await self._declarer.shared(connection)
-        for consumer in self._consumers.values():
-            try:
-                await self._declarer.queue(connection, consumer.queue)
-            except BrokerLimitReached as error:  # The queues that exist can still be consumed.
-                self._report(consumer, error)
+        try:
+            await self._declarer.queue(connection, *self._consumers)
+        except BrokerLimitReached:  # The queues that exist can still be consumed.
+            for consumer in self._consumers.values():
+                try:
+                    await self._declarer.queue(connection, consumer.queue)
+                except BrokerLimitReached as error:
+                    self._report(consumer, error)
         logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
