@@ -32,7 +32,11 @@ PAUSE_FACTOR = 2.0
 """The pause after a group, as a multiple of the time that the group took.
 
 The pause applies only to single-writer databases, where it lets other writes proceed.
-See `benchmarks/scale/bulk.py`.
+"""
+BUSY_PAUSE_FACTOR = 5.0
+"""The same on any database, while this process has other transactions in flight.
+
+They share the event loop with the operation. See `benchmarks/scale/bulk.py`.
 """
 
 ItemResult: TypeAlias = Exception | bool
@@ -335,7 +339,9 @@ class Bulk:
             return
         now = self._clock.monotonic()
         pause = 0.0 if plan.rate is None else started + matched / plan.rate - now
-        if self._store.has_one_writer:
+        if not self._store.is_idle:
+            pause = max(pause, BUSY_PAUSE_FACTOR * (now - group_started))
+        elif self._store.has_one_writer:
             pause = max(pause, PAUSE_FACTOR * (now - group_started))
         if pause > 0:
             await self._clock.sleep(pause)

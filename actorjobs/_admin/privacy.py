@@ -282,8 +282,8 @@ class Privacy:
         return await self._cancel([run.id for run in runs if not deleted[run.id]])
 
     async def _cancel(self, run_ids: Sequence[str]) -> Sequence[str]:
-        for run in await self._store.runs.cancel_many(run_ids, CANCEL_REASON, None, force=True) if run_ids else ():
-            if run is not None:
+        if run_ids:
+            for run in (await self._store.runs.cancel_many(run_ids, CANCEL_REASON, None, force=True)).values():
                 event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
                 self._events.run_changed(event, run, reason=CANCEL_REASON, force=True)
         return run_ids

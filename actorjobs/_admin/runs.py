@@ -60,6 +60,7 @@ from actorjobs._model.run import (
     RunState,
     describe_state,
     is_run_id,
+    is_short_id,
     new_traceparent,
     parse_batch_id,
     progress_report,
@@ -68,7 +69,7 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.records import RunCounts, RunPage
+from actorjobs._store.records import RunCounts, RunPage, RunSummary
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._store.workflows.rewind import ReplayRefused
 from actorjobs._support.clock import seconds
@@ -270,45 +271,46 @@ class Runs:
             await authorize_filter(self._guard, criteria), limit=MAX_COUNTED_RUNS, seconds=search_seconds
         )
 
-    async def find(self, suffix: str) -> str:
-        """Resolve an ID suffix to a full run ID.
+    async def find(self, short_id: str) -> str:
+        """Resolve a short ID to a full run ID.
 
-        Lists of runs show the last 12 characters of each ID. The search starts with the
-        newest run and takes at most about 10 seconds.
+        The dashboard shows the first 23 characters of each ID, which resolve through the
+        primary key. The end of an ID works too, but that search starts with the newest
+        run and gives up after about 10 seconds.
 
         Args:
-            suffix: At least the last 4 characters of the ID. A full ID is returned
-                unchanged, without checking that the run exists.
+            short_id: The first 23 characters of the ID, or at least its last 4. A full
+                ID is returned unchanged, without checking that the run exists.
 
         Returns:
             The full ID.
 
         Raises:
-            RunNotFound: No run has an ID with this suffix.
+            RunNotFound: No run matches.
             InvalidOption: Several runs match, or the search timed out.
         """
-        check_strings(suffix=suffix)
-        if is_run_id(suffix):
-            return suffix
-        suffix = suffix.lower()
-        if _ID_SUFFIX.fullmatch(suffix):
-            is_unique = len(suffix) >= UNIQUE_SUFFIX_LENGTH
+        check_strings(short_id=short_id)
+        if is_run_id(short_id):
+            return short_id
+        text = short_id.lower()
+        ids: Sequence[str] = ()
+        is_conclusive = True
+        if is_short_id(text):
+            ids = await self._store.runs.find_by_short_id(text, limit=MAX_AMBIGUOUS_MATCHES)
+        elif _ID_SUFFIX.fullmatch(text):
+            is_unique = len(text) >= UNIQUE_SUFFIX_LENGTH
             max_matches = 1 if is_unique else MAX_AMBIGUOUS_MATCHES
-            ids, is_complete = await self._store.runs.find_by_suffix(
-                suffix, limit=max_matches, seconds=MAX_FIND_SECONDS
-            )
-            candidates = await self._store.runs.get_each(ids)
-            matches = [run.id for run in candidates if isinstance(run, Run) and await self._guard.may_read(run)]
-            if len(matches) > 1:
-                raise InvalidOption(
-                    f"Several run IDs end with {suffix}: {', '.join(matches)}. Provide more characters."
-                )
+            ids, is_complete = await self._store.runs.find_by_suffix(text, limit=max_matches, seconds=MAX_FIND_SECONDS)
             is_conclusive = is_complete or (is_unique and bool(ids))
-            if not is_conclusive:
-                raise InvalidOption(f"There are too many runs to search for the suffix {suffix}. Provide the full ID.")
-            if matches:
-                return matches[0]
-        return (await self.get(suffix)).id  # This raises the same error as for any other missing run.
+        candidates = await self._store.runs.get_each(ids)
+        matches = [run.id for run in candidates if isinstance(run, Run) and await self._guard.may_read(run)]
+        if len(matches) > 1:
+            raise InvalidOption(f"Several run IDs match {text}: {', '.join(matches)}. Provide the full ID.")
+        if not is_conclusive:
+            raise InvalidOption(f"There are too many runs to search for the suffix {text}. Provide the full ID.")
+        if matches:
+            return matches[0]
+        return (await self.get(text)).id  # This raises the same error as for any other missing run.
 
     async def explain(self, run_id: str, *, only: Callable[[Run], bool] | None = None) -> Explanation:
         """Explain why a run is waiting, where it is running, or how it finished.
@@ -455,21 +457,21 @@ class Runs:
             for child in await self._store.runs.get_each(group):
                 if isinstance(child, Run):
                     await self._guard.run("cancel", child)
-        [run] = await self._cancel([before.id], reason, by, force=force, single=True)
-        if run is not None:
+        run = (await self._cancel([before.id], reason, by, force=force, single=True)).get(before.id)
+        if isinstance(run, Run):
             await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason, by=by)
         for group in groups:
-            count = sum(child is not None for child in await self._cancel(group, reason, by, force=force))
+            count = len(await self._cancel(group, reason, by, force=force))
             target = f"the children of run {before.id} of {before.job}"
             await self._audit.record_done("cancel", target, runs=count, reason=reason, by=by, tenant=before.tenant)
-        return run or await self._store.runs.get(run_id)
+        return run if isinstance(run, Run) else await self._store.runs.get(run_id)
 
     async def _cancel(
         self, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool, single: bool = False
-    ) -> Sequence[Run | None]:
-        """Cancel runs, and return each one that has changed."""
+    ) -> Mapping[str, Run | RunSummary]:
+        """Cancel runs, and return those that have changed, by ID."""
         changed = await self._store.runs.cancel_many(run_ids, reason, by, force=force, single=single)
-        for run in filter(None, changed):
+        for run in changed.values():
             event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
             self._events.run_changed(event, run, reason=reason, by=by, force=force or None)
         return changed
@@ -515,7 +517,8 @@ class Runs:
         plan = build_plan(filter, options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
-            return [run is not None for run in await self._cancel([run.id for run in group], reason, by, force=force)]
+            changed = await self._cancel([run.id for run in group], reason, by, force=force)
+            return [run.id in changed for run in group]
 
         return await self._bulk.run("cancel", plan, apply, reason=reason, by=by)
 

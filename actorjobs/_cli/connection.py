@@ -76,11 +76,11 @@ def system_user() -> str:
     return f"{name} (sudo by {sudo_user})" if sudo_user and sudo_user != name else name
 
 
-def with_run(app: str | None, suffix: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:
-    """Resolve a run ID suffix, then call `work` with a client and the full ID."""
+def with_run(app: str | None, short_id: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:
+    """Resolve a short run ID, then call `work` with a client and the full ID."""
 
     async def resolve_and_call(runtime: Runtime) -> T:
-        return await work(runtime, await runtime.runs.find(suffix))
+        return await work(runtime, await runtime.runs.find(short_id))
 
     return with_client(app, resolve_and_call)
 

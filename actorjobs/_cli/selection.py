@@ -77,7 +77,7 @@ class Selection(Filter):
 
     run_id: Annotated[
         str | None,
-        typer.Argument(metavar="RUN", help="A run ID or its suffix, instead of a filter.", show_default=False),
+        typer.Argument(metavar="RUN", help="A full or short run ID, instead of a filter.", show_default=False),
     ] = None
     everything: Annotated[bool, typer.Option("--all", help="Select all eligible runs, without a filter.")] = False
     limit: Annotated[int | None, typer.Option(min=1, help="Select at most this many runs, oldest first.")] = None

@@ -738,6 +738,19 @@ def is_run_id(text: str) -> bool:
     return _ID.fullmatch(text) is not None
 
 
+def shorten_id(run_id: str) -> str:
+    """Return the first four groups of an ID, which hold its timestamp and 14 random bits.
+
+    Unlike a suffix, they can be looked up in the primary key.
+    """
+    return run_id.rpartition("-")[0]
+
+
+def is_short_id(text: str) -> bool:
+    """Return `True` if the text has the format of a shortened ID."""
+    return is_run_id(f"{text}-000000000000")
+
+
 def accepted_at(run_id: str) -> datetime:
     """Return the timestamp embedded in a run ID, with millisecond precision."""
     return datetime.fromtimestamp(int(run_id[:8] + run_id[9:13], 16) / 1000, UTC)

@@ -36,6 +36,7 @@ from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
 from actorjobs._store.retention import Retention
 from actorjobs._store.schedules import ScheduleStore
+from actorjobs._store.schema.comparison import find_unbuilt_indexes
 from actorjobs._store.search.error_groups import ErrorGroups
 from actorjobs._store.search.statistics import Statistics
 from actorjobs._store.sql.cipher import Cipher
@@ -239,6 +240,12 @@ class Store:
             SchemaOutdated: The schema is incompatible with this package version.
         """
         await check_schema(self._database, self._context.dialect, migrate=migrate)
+
+    async def missing_indexes(self) -> list[str]:
+        """Return the names of the indexes that an interrupted upgrade has yet to build."""
+        if self._context.dialect.build_indexes is None:
+            return []
+        return sorted(str(index.name) for index in await self._database.read(find_unbuilt_indexes))
 
     async def schema_version(self) -> str | None:
         """Return the schema version, or `None` if the tables have not been created."""

@@ -24,6 +24,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.principal import Via, acting_as
+from actorjobs._model.run import shorten_id
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._support.clock import Duration, seconds
@@ -471,6 +472,7 @@ def _load_templates() -> Environment:
     filters: dict[str, Any] = environment.filters
     filters.update(
         ago=_ago_filter,
+        short_id=shorten_id,
         clock=_clock_filter,
         count=formatting.format_count,
         duration=format_duration,

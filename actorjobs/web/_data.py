@@ -107,7 +107,7 @@ class Queries:
         return JobLabels(self._runtime, await self.workers())
 
     async def run(self, run_id: str) -> Run:
-        """Fetch a run by its ID, or by the last twelve characters of its ID.
+        """Fetch a run by its ID, its short ID, or the last twelve characters of its ID.
 
         Returns:
             The run.

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
 from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter
-from actorjobs._model.run import is_run_id
+from actorjobs._model.run import is_run_id, is_short_id
 from actorjobs._store.records import ErrorGroup, RunCounts
 from actorjobs._store.search.error_groups import MAX_GROUPS
 from actorjobs._store.search.terms import Term, check_length, parse_search_terms, parse_terms
@@ -235,9 +235,9 @@ async def _resolve_criteria(text: str, load_groups: Callable[[], Awaitable[Seque
 
 
 def parse_run_id(text: str) -> str | None:
-    """Return the run ID if the search consists of nothing else."""
+    """Return the full or short run ID if the search consists of nothing else."""
     candidate = text.strip().removeprefix("id:")
-    return candidate if is_run_id(candidate) else None
+    return candidate if is_run_id(candidate) or is_short_id(candidate) else None
 
 
 def get_term(text: str, name: str) -> str | None:

@@ -386,7 +386,7 @@ async def test_run_is_found_by_id_suffix(make_runtime: MakeRuntime, monkeypatch:
         await runtime.dispatch_many([echo.envelope(Work()).model_copy(update={"id": run_id}) for run_id in ids])
         for suffix in ("1abcd", "00000001ABCD", ids[0]):
             assert await runtime.runs.find(suffix) == ids[0]
-        with pytest.raises(aj.InvalidOption, match=f"{ids[1]}, {ids[0]}. Provide more characters"):
+        with pytest.raises(aj.InvalidOption, match=f"{ids[1]}, {ids[0]}. Provide the full ID"):
             await runtime.runs.find("abcd")
         for unknown in ("beef", "0123456789ab", "0ff", "nonsense", "%abcd", ""):
             with pytest.raises(aj.RunNotFound):
@@ -394,7 +394,7 @@ async def test_run_is_found_by_id_suffix(make_runtime: MakeRuntime, monkeypatch:
         monkeypatch.setattr(pagination, "FIRST_WINDOW", 1)
         monkeypatch.setattr(runs, "MAX_FIND_SECONDS", 0.0)
         for suffix in ("00ff", "0000000000ff", "2abcd"):
-            with pytest.raises(aj.InvalidOption, match="Provide the full ID"):
+            with pytest.raises(aj.InvalidOption, match="too many runs"):
                 await runtime.runs.find(suffix)
         assert await runtime.runs.find("00000002abcd") == ids[1]
 

@@ -40,7 +40,7 @@ from actorjobs.errors import InvalidOption
 app = typer.Typer(help="List, show and change runs.", no_args_is_help=True)
 app.command()(tail)
 
-RunId = Annotated[str, typer.Argument(metavar="RUN", help="The run ID or its suffix.")]
+RunId = Annotated[str, typer.Argument(metavar="RUN", help="The full or short run ID.")]
 Reason = Annotated[str | None, typer.Option(help="A reason to record with the run.")]
 FromStep = Annotated[str | None, typer.Option(help="Rerun from this step, as named by `runs show`. Requires a run ID.")]
 
@@ -391,7 +391,7 @@ async def replay_one(runs: Runs, run_id: str, **options: Any) -> Run:
 
 @app.command()
 def send(
-    run: Annotated[str, typer.Argument(help="The run ID or its suffix. With --job, the run's idempotency key.")],
+    run: Annotated[str, typer.Argument(help="The full or short run ID. With --job, the run's idempotency key.")],
     name: Annotated[str, typer.Argument(help="The name of the message that the handler waits for.")],
     value: Annotated[str, typer.Argument(help="The message, as JSON.")] = "null",
     key: Annotated[

@@ -27,8 +27,9 @@ from actorjobs._store.context import Repository, StoreContext, delete_runs, read
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunCounts, RunPage, RunSummary
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import among, has_short_id
 from actorjobs._store.schema.tables import (
+    HAS_TENANT_SQL,
     LISTED_SQL,
     RUNNING_SQL,
     WAITING_SQL,
@@ -41,7 +42,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history, find_dispatcher_name
-from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor
+from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor, indexed_tenants
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
@@ -366,18 +367,20 @@ class RunStore(Repository):
         *,
         force: bool = False,
         single: bool = False,
-    ) -> Sequence[Run | None]:
+    ) -> Mapping[str, Run | RunSummary]:
         """Cancel runs in one transaction. For `single`, see `transitions.cancel`.
 
         Returns:
-            For each ID, the updated run, or `None` if the run is missing, finished or
-                already being canceled.
+            The changed runs by ID. Unless `single` is set, those that have finished are only
+                summarized. A run is omitted if it is missing, finished or already being canceled.
         """
-        rows = self._lock_rows(connection, run_ids)
+        query = select(*runs.c[changes.CANCEL_COLUMNS]).where(*_BY_IDS).order_by(runs.c.id).with_for_update()
+        rows = connection.execute(query, {"namespace": self._context.namespace, "ids": list(run_ids)}).mappings().all()
         changed = changes.cancel(
             connection, rows, self._context.now(connection), reason, by, force=force, single=single
         )
-        return self._reread(connection, run_ids, changed)
+        in_full = self._reread(connection, run_ids, [row for row in changed if single or row["state"] not in TERMINAL])
+        return {row["id"]: row_to_summary(row) for row in changed} | {run.id: run for run in in_full if run}
 
     @writes
     def reopen(
@@ -584,6 +587,12 @@ class RunStore(Repository):
         """Count the newest `limit` matching runs, or as many as time allows."""
         return await Scan(self._context, where, oldest_first=False).counts(limit=limit, seconds=seconds)
 
+    @reads
+    def find_by_short_id(self, connection: Connection, short_id: str, *, limit: int) -> Sequence[str]:
+        """Return up to `limit` IDs that start with a short ID."""
+        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, has_short_id(runs.c.id, short_id))
+        return connection.scalars(query.limit(limit)).all()
+
     async def find_by_suffix(self, suffix: str, *, limit: int, seconds: float) -> tuple[Sequence[str], bool]:
         """Return up to `limit` IDs with the suffix, and whether the scan finished.
 
@@ -601,6 +610,8 @@ def _split_by_index(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
     """Split a count into conditions that can each use an index, where that helps."""
     states = where.state or tuple(RunState)
     is_by_state = where == RunFilter(state=where.state)
+    if where.batch is None and RunState.SUCCEEDED in states and indexed_tenants(where):
+        return [(as_indexed(HAS_TENANT_SQL),)]
     if where.batch is not None or (RunState.SUCCEEDED in states and not is_by_state):
         return [()]
     parts = (

@@ -99,6 +99,8 @@ class SchemaAdapter:
     """
     indexes_query = ""
     """The catalog query for the valid unique indexes on all `actorjobs_` tables."""
+    all_indexes_query = ""
+    """The catalog query for the names of all valid indexes on those tables."""
     type_families: Mapping[str, tuple[str, float | None]] = MappingProxyType({})
     """The family and capacity of each SQL type that has synonyms or wider variants.
 
@@ -402,6 +404,11 @@ def id_text(column: ColumnElement[str]) -> ColumnElement[str]:
 def id_digits(column: ColumnElement[str]) -> ColumnElement[str]:
     """Convert an ID column to 32 lowercase hexadecimal digits."""
     return _IdDigits(column)
+
+
+def has_short_id(column: ColumnElement[str], short_id: str) -> ColumnElement[bool]:
+    """Build a condition that an ID starts with a short ID, as a range of the ID's index."""
+    return column.between(f"{short_id}-000000000000", f"{short_id}-ffffffffffff")
 
 
 def id_ends_with(column: ColumnElement[str], suffix: str) -> ColumnElement[bool]:

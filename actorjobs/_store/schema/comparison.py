@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from sqlalchemy import Column, Connection, Dialect, Table, text
+from sqlalchemy import Column, Connection, Dialect, Index, Table, text
 
 from actorjobs._store.schema.columns import ADAPTERS
 from actorjobs._store.schema.tables import metadata
@@ -48,6 +48,17 @@ def _find_missing_indexes(connection: Connection) -> list[str]:
     present = set(connection.execute(text(ADAPTERS[connection.dialect.name].indexes_query)).scalars())
     required = {str(index.name) for table in metadata.tables.values() for index in table.indexes if index.unique}
     return [f"unique index {name} is missing" for name in sorted(required - present)]
+
+
+def list_indexes(connection: Connection) -> set[str]:
+    """Return the names of the indexes that queries can use."""
+    return set(connection.scalars(text(ADAPTERS[connection.dialect.name].all_indexes_query)))
+
+
+def find_unbuilt_indexes(connection: Connection) -> list[Index]:
+    """Return the declared indexes that are missing or invalid."""
+    present = list_indexes(connection)
+    return [index for table in metadata.tables.values() for index in table.indexes if index.name not in present]
 
 
 def _compare_table(table: Table, columns: Mapping[str, _ActualColumn], dialect: Dialect) -> Iterator[str]:

@@ -43,10 +43,13 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0003"
+HEAD = "0004"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
+
+JOB_INDEX = "actorjobs_runs_job"
+"""The name of an index on `(job, id)` that operators can add. It would cost every run."""
 
 metadata = MetaData()
 
@@ -102,6 +105,7 @@ RUNNING_SQL = "state = 'running'"
 LISTED_SQL = "state NOT IN ('queued', 'running', 'succeeded')"
 ENDED_SQL = "finished_at IS NOT NULL AND batch IS NULL"
 IN_BATCH_SQL = "batch IS NOT NULL"
+HAS_TENANT_SQL = "tenant <> ''"
 HAS_POSITION_SQL = "order_key IS NOT NULL AND order_at IS NOT NULL"
 IN_ORDER_SQL = "order_key IS NOT NULL AND finished_at IS NULL"
 
@@ -287,6 +291,7 @@ _add_partial_index(
 )
 _add_partial_index("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
 _add_partial_index("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
+_add_partial_index("actorjobs_runs_tenant", "tenant", "id", where=HAS_TENANT_SQL)
 # Newest first, because on PostgreSQL dead entries pile up at the oldest end.
 Index(
     "actorjobs_runs_batch",

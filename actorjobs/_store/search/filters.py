@@ -11,9 +11,9 @@ from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._model.journal import GENERATED_KEY
-from actorjobs._model.run import RunFilter, RunState
+from actorjobs._model.run import RunFilter, RunState, is_short_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.columns import id_ends_with
+from actorjobs._store.schema.columns import has_short_id, id_ends_with
 from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
@@ -106,7 +106,7 @@ def _matches_term(dialect: Dialect, term: Term) -> ColumnElement[bool]:
     if term.is_field:
         conditions += [_in_payload(dialect, dialect.contains, text) for text in field_texts(term)]
     if term.run_id is not None:
-        conditions.append(id_ends_with(runs.c.id, term.run_id))
+        conditions.append((has_short_id if is_short_id(term.run_id) else id_ends_with)(runs.c.id, term.run_id))
     last_error = select(or_(*error_conditions)).where(attempts.c.run_id == runs.c.id, attempts.c.error.is_not(None))
     last_error = last_error.order_by(attempts.c.number.desc()).limit(1).correlate(runs)
     # Most runs have never failed, so avoid reading their attempts.

@@ -2,8 +2,8 @@
 
 Each window is a short transaction, so no query reads a million runs. Where possible, an
 index narrows the scan. A search for a rare state takes its windows from the index on
-state. If few runs are in the states that this index omits, a search for those states
-examines only their IDs.
+state, and likewise for a tenant or a job. If few runs are in the states that the first
+index omits, a search for those states examines only their IDs.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, Connection, Select, and_, false, func, select, true, union_all
@@ -22,9 +22,12 @@ from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.schema.columns import id_ends_with, max_id, min_id
+from actorjobs._store.schema.comparison import list_indexes
 from actorjobs._store.schema.tables import (
     ENDED_SQL,
+    HAS_TENANT_SQL,
     IN_BATCH_SQL,
+    JOB_INDEX,
     LISTED_SQL,
     RUNNING_SQL,
     WAITING_SQL,
@@ -33,6 +36,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import build_condition
+from actorjobs._store.sql.new_rows import unstorable
 from actorjobs.errors import InvalidOption, ValueRejected
 
 FIRST_WINDOW = 10_000
@@ -45,6 +49,8 @@ FEW = 5_000
 MAX_PROBED = 100_000
 """The number of index entries that a scan may read once, to skip a range without matches."""
 ID_BATCH_SIZE = 500
+MAX_RANGES = 100
+"""The maximum number of tenants whose index entries a window merges."""
 
 COUNTED_COLUMNS = ("state", "queue", "job", "tenant")
 """The columns that `RunCounts` is grouped by."""
@@ -68,6 +74,21 @@ class Read(Protocol[T_co]):
     def __call__(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[T_co]: ...
 
 
+class _Path(NamedTuple):
+    """The conditions that restrict windows to an index. The default is the primary key."""
+
+    conditions: Sequence[ColumnElement[Any]] = ()
+    ranges: Sequence[ColumnElement[Any]] = ()
+    """The parts of the index that are each in ID order, if there are several."""
+
+
+def _seek(column: ColumnElement[Any], values: Sequence[str], *conditions: ColumnElement[Any]) -> _Path:
+    """Build the path through an index in which `column` precedes the ID."""
+    if len(values) == 1:
+        return _Path((*conditions, column == values[0]))
+    return _Path((*conditions, column.in_(values)), [column == value for value in values])
+
+
 class Scan:
     """A time-limited search for matching runs, in ID order."""
 
@@ -83,6 +104,7 @@ class Scan:
         self._runs = context.listed_runs if omit_large else select(runs)
         self._oldest_first = oldest_first
         self._order = runs.c.id.asc() if oldest_first else runs.c.id.desc()
+        self._path = self._default_path()
 
     async def page(self, *, limit: int, cursor: str | None, seconds: float | None = None) -> RunPage:
         """Return the page that follows the cursor."""
@@ -135,9 +157,12 @@ class Scan:
         if self._matches is false():
             return None
         started = time.monotonic()
-        size = FIRST_WINDOW if not self._index_conditions() else FIRST_INDEXED_WINDOW
         timeout = SCAN_SECONDS if seconds is None else seconds
         few_ids = await self._load_few_ids()
+        if few_ids is None:
+            await self._choose_path()
+        # A bulk operation starts a scan for each group, and usually continues where the matches are.
+        size = FIRST_INDEXED_WINDOW if self._path.conditions or self._oldest_first else FIRST_WINDOW
         may_skip = self._where == RunFilter(state=self._where.state) and bool(self._state_indexes())
         while True:
             window_started = time.monotonic()
@@ -175,7 +200,7 @@ class Scan:
 
         The ID is `None` for the final window.
         """
-        conditions = (*self._index_conditions(), self._is_after(after))
+        conditions = (*self._path.conditions, self._is_after(after))
         window = self._select_first_ids(size, conditions).subquery()
         bounds = select(min_id(window.c.id), max_id(window.c.id), func.count())
 
@@ -190,48 +215,52 @@ class Scan:
 
     async def _next_id(self, after: str | None) -> str | None:
         """Return the ID that follows `after`."""
-        query = self._select_first_ids(1, (*self._index_conditions(), self._is_after(after)))
+        query = self._select_first_ids(1, (*self._path.conditions, self._is_after(after)))
         return await self._context.requests.read(lambda connection: connection.execute(query).scalar())
 
     def _select_first_ids(self, size: int, conditions: Sequence[ColumnElement[Any]]) -> Select[Any]:
         """Select the first `size` IDs that meet the conditions.
 
-        The state index orders IDs only within each state. Taking the first IDs per
-        state and merging them leaves few rows to sort.
+        Taking the first IDs of each range and merging them leaves few rows to sort.
         """
-        states = self._where.state or ()
-        if not (len(states) > 1 and self._index_conditions()):
-            return select(runs.c.id).where(*conditions).order_by(self._order).limit(size)
-        parts = [
-            select(runs.c.id)
-            .where(*conditions, runs.c.state == state.value)
-            .order_by(self._order)
-            .limit(size)
-            .subquery()
-            for state in states
-        ]
+        query = select(runs.c.id).where(*conditions).order_by(self._order).limit(size)
+        if not self._path.ranges:
+            return query
+        parts = [query.where(in_range).subquery() for in_range in self._path.ranges]
         merged = union_all(*(select(part.c.id) for part in parts)).subquery()
         order = merged.c.id.asc() if self._oldest_first else merged.c.id.desc()
         return select(merged.c.id).order_by(order).limit(size)
 
-    def _index_conditions(self) -> Sequence[ColumnElement[Any]]:
-        """Return the conditions that restrict windows to an index, if one applies."""
+    def _default_path(self) -> _Path:
         where = self._where
         in_namespace = runs.c.namespace == self._context.namespace
-        # Use equality for a single state, so that the index returns the IDs in order
-        # without a sort.
-        values = [state.value for state in where.state or RunState]
-        states = runs.c.state == values[0] if len(values) == 1 else runs.c.state.in_(values)
+        states = [state.value for state in where.state or RunState]
         if where.batch is not None:
-            return (runs.c.batch == where.batch, states)
+            return _seek(runs.c.state, states, runs.c.batch == where.batch)
         if where.parent is not None:
-            return (runs.c.parent == where.parent,)
+            return _Path([runs.c.parent == where.parent])
         if where.idempotency_key is not None:
-            return (in_namespace, runs.c.idempotency_key == where.idempotency_key)
+            return _Path([in_namespace, runs.c.idempotency_key == where.idempotency_key])
         if not LISTED.issuperset(where.state or RunState):
-            return ()
+            return _Path()
         errors = () if where.error is None else (runs.c.error_group.in_(where.error),)
-        return (in_namespace, as_indexed(LISTED_SQL), states, *errors)
+        return _seek(runs.c.state, states, in_namespace, as_indexed(LISTED_SQL), *errors)
+
+    async def _choose_path(self) -> None:
+        """Switch to the index on tenants or jobs, if it has fewer runs to examine."""
+        where = self._where
+        read = self._context.requests.read
+        paths = [self._path] if self._path.conditions else []
+        if tenants := indexed_tenants(where):
+            paths.append(_seek(runs.c.tenant, tenants, as_indexed(HAS_TENANT_SQL)))
+        if where.job is not None and not where.job.endswith("*") and JOB_INDEX in await read(list_indexes):
+            paths.append(_seek(runs.c.job, self._context.jobs.names(where.job)))
+        if len(paths) > 1:
+            query = select(*(_count_up_to(MAX_WINDOW, *path.conditions) for path in paths))
+            counts = await read(lambda connection: list(connection.execute(query).one()))
+            self._path = paths[counts.index(min(counts))]
+        elif paths:
+            [self._path] = paths
 
     def _is_after(self, run_id: str | None) -> ColumnElement[bool]:
         if run_id is None:
@@ -244,7 +273,7 @@ class Scan:
         The result is empty if the windows come from an index anyway.
         """
         states = self._where.state
-        if states is None or self._index_conditions():
+        if states is None or self._path.conditions:
             return ()
         conditions: list[Any] = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
         conditions += [as_indexed(WAITING_SQL)] if WAITING.intersection(states) else []
@@ -284,17 +313,15 @@ class Scan:
         if not conditions:
             return None
 
-        def work(connection: Connection) -> list[str]:
-            ids: list[str] = []
-            for condition in conditions:
-                query = select(runs.c.id).where(condition).limit(FEW + 1)
-                ids += connection.execute(query).scalars()
-                if len(ids) > FEW:
-                    break
-            return ids
+        def work(connection: Connection) -> list[str] | None:
+            # Counting is far cheaper than fetching the IDs.
+            counts = connection.execute(select(*(_count_up_to(FEW + 1, condition) for condition in conditions))).one()
+            if sum(counts) > FEW:
+                return None
+            ids = connection.scalars(union_all(*(select(runs.c.id).where(condition) for condition in conditions)))
+            return sorted(set(ids), reverse=not self._oldest_first)
 
-        ids = await self._context.requests.read(work)
-        return sorted(set(ids), reverse=not self._oldest_first) if len(ids) <= FEW else None
+        return await self._context.requests.read(work)
 
     async def _read_ids(self, read: Read[T], ids: Sequence[str], after: str | None, remaining: int) -> Sequence[T]:
         """Read the results for these IDs, which must already be sorted."""
@@ -321,6 +348,17 @@ class Scan:
         columns = [runs.c[name] for name in COUNTED_COLUMNS]
         first = select(*columns).where(*conditions, self._matches).order_by(self._order).limit(remaining).subquery()
         return connection.execute(select(*first.c, func.count()).group_by(*first.c)).all()
+
+
+def indexed_tenants(where: RunFilter) -> Sequence[str]:
+    """Return the tenants that a filter is limited to, if the index on tenants can serve it."""
+    tenants = sorted(set(where.tenants or ())) if where.tenant is None else [where.tenant]
+    return tenants if len(tenants) <= MAX_RANGES and all(name and not unstorable(name) for name in tenants) else ()
+
+
+def _count_up_to(limit: int, *conditions: ColumnElement[Any]) -> ColumnElement[int]:
+    sample = select(true()).select_from(runs).where(*conditions).limit(limit).subquery()
+    return select(func.count()).select_from(sample).scalar_subquery()
 
 
 def check_cursor(cursor: object) -> str | None:

@@ -20,7 +20,7 @@ from actorjobs.errors import InvalidOption
 MAX_SEARCH_LENGTH: Final = 4_000
 MAX_TERMS: Final = 20
 _TERM = re.compile(r'(?:([\w.\-]+):)?(?:"((?:[^"\\]|\\.)*)"|(\S+))')
-_ID = re.compile(r"(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-)?[0-9a-f]{12}")
+_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}(?:-[0-9a-f]{12})?|[0-9a-f]{12}")
 _JSON_LITERAL = re.compile(r"-?[0-9][0-9.eE+\-]*|true|false|null")
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 
@@ -45,7 +45,7 @@ class Term(NamedTuple):
 
     @property
     def run_id(self) -> str | None:
-        """The term as a full run ID or its 12-character suffix, or `None`.
+        """The term as a full run ID, a short ID, a 12-character suffix, or `None`.
 
         Other substrings of IDs are not matched, because most numbers occur in many IDs.
         """
@@ -117,7 +117,7 @@ def matches_terms(run: Run, terms: Sequence[Term], hidden: Sequence[str]) -> boo
     texts = texts.casefold()
     return all(
         escape_json(term.text).casefold() in texts
-        or (term.run_id is not None and run.id.endswith(term.run_id))
+        or (term.run_id is not None and term.run_id in run.id)
         or (term.is_field and any(text in payload for text in field_texts(term)))
         for term in terms
     )

@@ -42,11 +42,12 @@ by spaces. `None` means that anything may have changed.
 Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
-TransactionHint: TypeAlias = Literal["text", "one statement", "one write"]
+TransactionHint: TypeAlias = Literal["text", "one statement", "one write", "migration"]
 """A promise about a transaction's contents, which lets some databases run it faster.
 
 `"text"` means only `text()` statements, `"one statement"` means a single statement, and
-`"one write"` means one write plus any number of reads that take no locks.
+`"one write"` means one write plus any number of reads that take no locks. A `"migration"`
+may build indexes, so it is exempt from any timeout on whole transactions.
 """
 
 TIMEOUT_SECONDS = 10.0

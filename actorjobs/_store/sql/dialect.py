@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
@@ -27,6 +27,7 @@ from actorjobs._store.schema.bulk import (
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import jobs, runs
 from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import ProgressRow, Row
 from actorjobs._store.sql.scan_cursor import scan_cursors
@@ -58,6 +59,8 @@ class Dialect(ABC):
 
     auto_migrate = False
     """Whether opening a store brings its schema up to date."""
+    build_indexes: Callable[[Database], Awaitable[None]] | None = None
+    """A function that builds indexes after an upgrade, if a migration would block writes to do so."""
     has_notifications = False
     """Whether the database can notify other processes of commits. If not, they poll."""
     has_pipelining = False

@@ -147,7 +147,9 @@ class PooledDatabase:
             self._async_engine = AsyncEngine(engine)
         return self._async_engine
 
-    async def _run_transaction(self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool) -> T:
+    async def _run_transaction(
+        self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool, has_timeout: bool = True
+    ) -> T:
         def perform() -> T:
             with suppress_instrumentation(), connected() as connection:
                 return work(connection)
@@ -169,7 +171,7 @@ class PooledDatabase:
                     if self._overlaps <= HIGH_CONTENTION_OVERLAPS:
                         await self._wait_briefly()
                     self._peak_connections = max(self._peak_connections, self._engine.pool.checkedout() + 1)
-                async with asyncio.timeout(self._timeout_seconds):
+                async with asyncio.timeout(self._timeout_seconds if has_timeout else None):
                     return await greenlet_spawn(perform)
             except ActorJobsError:
                 raise

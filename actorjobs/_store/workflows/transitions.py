@@ -27,7 +27,7 @@ from actorjobs._store.schema.bulk import (
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
-from actorjobs._store.sql.rows import Row
+from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
 from actorjobs._store.versions.keys import prepare_keys
 from actorjobs._store.workflows.batches import reopen_batches
 from actorjobs._store.workflows.graph import find_journaled, has_role
@@ -40,6 +40,12 @@ from actorjobs._store.workflows.uniqueness import (
 )
 from actorjobs._store.workflows.wakeups import wake
 from actorjobs.errors import DuplicateRun
+
+CANCEL_COLUMNS = (
+    *SUMMARY_COLUMNS,
+    *("namespace", "available_at", "cancel_forced_at", "order_rank", "unique_digest", "uniqueness_config"),
+)
+"""The columns that `cancel` reads."""
 
 
 def cancel(

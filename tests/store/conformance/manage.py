@@ -243,21 +243,24 @@ class Managing(StoreFixtures):
     async def test_cancel_many_behaves_like_cancel(self, store: Store, peer: Store, clock: Clock) -> None:
         before = [await brought_to(store, state) for state in RunState]
         ids = [run.id for run in before]
-        [canceled_twice] = await store.runs.cancel_many([ids[0]], "stop", "ann")
-        assert canceled_twice is not None
-        results = await store.runs.cancel_many([*ids, run_id()], "stop", "ann")
-        changed = {run.state for run, result in zip(before, results, strict=False) if result is not None}
-        assert changed == {RunState.QUEUED, RunState.RETRYING, RunState.RUNNING}
-        for run, result in zip(before, results, strict=False):
+        first = await store.runs.cancel_many([ids[0]], "stop", "ann", single=True)
+        assert first == {ids[0]: await peer.runs.get(ids[0])}
+        changed = await store.runs.cancel_many([*ids, run_id()], "stop", "ann")
+        assert {run.state for run in before if run.id in changed} == {
+            RunState.QUEUED,
+            RunState.RETRYING,
+            RunState.RUNNING,
+        }
+        for run in before:
             now = await peer.runs.get(run.id)
-            assert now == (run if result is None and run.id != ids[0] else result or canceled_twice)
+            assert now.state is changed[run.id].state if run.id in changed else now == first.get(run.id, run)
             if run.state in WAITING:
                 assert (now.state, now.reason) == (RunState.CANCELED, "stop")
                 last = (await store.runs.history(run.id))[-1]
                 assert (last.event, dict(last.detail)) == ("canceled", {"reason": "stop", "by": "ann"})
             if run.state is RunState.RUNNING:
                 assert (now.state, now.cancel_requested_at is not None) == (RunState.RUNNING, True)
-        assert set(await store.runs.cancel_many(ids, None, None)) == {None}
+        assert await store.runs.cancel_many(ids, None, None) == {}
         assert list(await store.runs.cancel_many([], None, None)) == []
 
     @pytest.mark.core
@@ -293,7 +296,7 @@ class Managing(StoreFixtures):
     async def test_bulk_operations_ignore_other_namespaces(self, store: Store, foreign: Store) -> None:
         waiting = await brought_to(foreign, RunState.QUEUED)
         finished = await brought_to(foreign, RunState.CANCELED)
-        assert list(await store.runs.cancel_many([waiting.id], None, None)) == [None]
+        assert await store.runs.cancel_many([waiting.id], None, None) == {}
         assert list(await store.runs.reopen_many([finished.id], None, None)) == [None]
         assert (await foreign.runs.get(waiting.id), await foreign.runs.get(finished.id)) == (waiting, finished)
 
@@ -302,7 +305,7 @@ class Managing(StoreFixtures):
         first, second = await asyncio.gather(
             store.runs.cancel_many(ids, None, None), peer.runs.cancel_many(list(reversed(ids)), None, None)
         )
-        assert sorted(run.id for run in [*first, *second] if run is not None) == sorted(ids)
+        assert sorted([*first, *second]) == sorted(ids)
 
     # Reschedule
 

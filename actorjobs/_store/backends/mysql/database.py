@@ -92,7 +92,7 @@ class MysqlDatabase(PooledDatabase):
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
         connected = partial(self._begin, autocommit=only == "one write")
-        return await self._run_transaction(connected, work, throttled=throttled)
+        return await self._run_transaction(connected, work, throttled=throttled, has_timeout=only != "migration")
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """Run read-only `work` without changing the connection's autocommit mode.

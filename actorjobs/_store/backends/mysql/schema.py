@@ -62,6 +62,9 @@ class MysqlSchema(SchemaAdapter):
     indexes_query = """
         SELECT index_name FROM information_schema.statistics
         WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_' AND NOT non_unique"""
+    all_indexes_query = """
+        SELECT index_name FROM information_schema.statistics
+        WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_'"""
     type_families = MappingProxyType(
         {
             "bool": ("integer", 1),

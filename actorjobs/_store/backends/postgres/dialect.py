@@ -39,6 +39,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.backends.postgres.errors import ERRORS
+from actorjobs._store.backends.postgres.indexes import build_indexes
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid, read_id
 from actorjobs._store.schema.tables import (
@@ -483,6 +484,7 @@ ON CONFLICT (name, namespace) DO UPDATE SET state = excluded.state, used_at = ex
 class PostgresDialect(Dialect):
     """The PostgreSQL dialect, which uses server time unless the clock is virtual."""
 
+    build_indexes = staticmethod(build_indexes)
     has_notifications = True
     has_pipelining = True
     syntax = SYNTAX

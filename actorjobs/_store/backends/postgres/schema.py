@@ -35,6 +35,9 @@ class PostgresSchema(SchemaAdapter):
         SELECT relname::text FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
         WHERE starts_with(relname, 'actorjobs_') AND indisunique AND indisvalid
           AND pg_table_is_visible(pg_class.oid)"""
+    all_indexes_query = """
+        SELECT relname::text FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
+        WHERE starts_with(relname, 'actorjobs_') AND indisvalid AND pg_table_is_visible(pg_class.oid)"""
     type_families = MappingProxyType(
         {
             "smallint": ("integer", 2),

@@ -36,6 +36,7 @@ class SqliteSchema(SchemaAdapter):
         FROM (SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'actorjobs_*') t,
           pragma_table_info(t.name) c"""
     indexes_query = "SELECT name FROM sqlite_master WHERE type = 'index' AND sql LIKE 'CREATE UNIQUE INDEX %'"
+    all_indexes_query = "SELECT name FROM sqlite_master WHERE type = 'index'"
     # SQLite ignores declared sizes.
     type_families = MappingProxyType(
         {
