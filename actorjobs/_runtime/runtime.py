@@ -69,7 +69,7 @@ from actorjobs._runtime.arguments import (
 )
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._runtime.notebook import find_orphaned_runtimes
-from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions
+from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
 from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
@@ -895,7 +895,7 @@ class Runtime(DispatchMixin, Dispatcher):
             await session.audit_writer.record_done("repair", "the runs of dead workers")
         return [
             *repaired,
-            *await diagnose(session.store, self.startup_errors),
+            *await diagnose(session.store, self.startup_errors, retention_by_state(session.settings)),
             *await diagnose_broker(session.broker, session.store, self._registry.queue_names),
         ]
 

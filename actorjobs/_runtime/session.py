@@ -350,6 +350,7 @@ class RuntimeSession(Client):
             dropped=lambda: self._observers.dropped,
             destination=get_destination(self.settings),
             tenants=self._options.metric_tenants,
+            retention=retention_by_state(self.settings),
         )
         for job in self._registry.definitions:
             metering.runs.begin(job.queue, job.name)
@@ -395,7 +396,7 @@ class RuntimeSession(Client):
             ),
             app=self.app,
             actors=actors,
-            retention=_retention_by_state(self.settings),
+            retention=retention_by_state(self.settings),
             lease=self.settings.lease,
             count_lost_attempts=self.settings.count_lost_attempts,
             owns_process=exit_when_stuck,
@@ -493,7 +494,7 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
 
 def get_dispatch_wait(settings: Settings) -> DispatchWait | None:
     """Return the limits on retrying a dispatch, or `None` if it is not retried."""
-    retentions = [seconds for seconds in _retention_by_state(settings).values() if seconds is not None]
+    retentions = [seconds for seconds in retention_by_state(settings).values() if seconds is not None]
     return (
         DispatchWait(settings.dispatch_timeout, min(retentions, default=math.inf))
         if settings.dispatch_timeout
@@ -501,7 +502,7 @@ def get_dispatch_wait(settings: Settings) -> DispatchWait | None:
     )
 
 
-def _retention_by_state(settings: Settings) -> dict[RunState, float | None]:
+def retention_by_state(settings: Settings) -> dict[RunState, float | None]:
     """Return the retention in seconds for each terminal state."""
     return {
         RunState.SUCCEEDED: settings.keep_succeeded,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property, wraps
+from functools import cache, cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import (
@@ -12,7 +12,6 @@ from sqlalchemy import (
     Connection,
     Executable,
     Select,
-    Table,
     TextClause,
     case,
     delete,
@@ -318,21 +317,18 @@ def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
 
     Every deletion of a run must go through this function.
     """
-    details = (steps.c.run_id, waits.c.run_id, messages.c.recipient_id, attempts.c.run_id, events.c.run_id)
     for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-        for column in (dependencies.c.dependent_id, *details, streams.c.run_id, runs.c.id):
-            connection.execute(delete(column.table).where(among(column, ids[start : start + 5000])))
+        for statement in _build_deletes(combine=ADAPTERS[connection.dialect.name].binds_arrays):
+            connection.execute(statement, {"ids": list(ids[start : start + 5000])})
 
 
-def delete_named(connection: Connection, table: Table, *conditions: ColumnElement[bool]) -> None:
-    """Delete the matching rows of a table whose primary key includes `name`.
-
-    The rows are selected first because, on MariaDB and MySQL, a DELETE waits for every
-    locked row that it scans.
-    """
-    names = connection.execute(select(table.c.name).where(*conditions)).scalars().all()
-    for start in range(0, len(names), 5000):
-        connection.execute(delete(table).where(among(table.c.name, names[start : start + 5000]), *conditions))
+@cache
+def _build_deletes(*, combine: bool) -> Sequence[Executable]:
+    """Build the statements for `delete_runs`. PostgreSQL can combine them, so the IDs are sent once."""
+    own = (steps.c.run_id, waits.c.run_id, messages.c.recipient_id, attempts.c.run_id, events.c.run_id)
+    columns = (dependencies.c.dependent_id, *own, streams.c.run_id, runs.c.id)
+    *details, last = (delete(column.table).where(among(column)) for column in columns)
+    return [last.add_cte(*(statement.cte() for statement in details))] if combine else [*details, last]
 
 
 def sanitize_text(text: str | None) -> str | None:

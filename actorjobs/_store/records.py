@@ -38,6 +38,8 @@ class WorkerMetadata:
             `Partitions.layouts`.
         held_runs: The job of each run that stays claimed only because one of its
             threads has not returned, by run ID.
+        retention: The seconds for which the worker keeps finished runs, by state.
+            `None` means forever.
     """
 
     jobs: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -57,6 +59,7 @@ class WorkerMetadata:
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
     partitions: Mapping[str, str] = field(default_factory=dict[str, str])
     held_runs: Mapping[str, str] = field(default_factory=dict[str, str])
+    retention: Mapping[str, float | None] = field(default_factory=dict[str, float | None])
 
     def has_job(self, job: str) -> bool:
         """Return whether the job is defined, even if it has a startup error."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -88,7 +88,8 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
             errors["heartbeat"] = lease.last_error
         return {**errors, **options.errors()}
 
-    status = WorkerStatus(services.store, lease, pools, executor, metadata=options.metadata, errors=collect_errors)
+    metadata = replace(options.metadata, retention={str(state): period for state, period in options.retention.items()})
+    status = WorkerStatus(services.store, lease, pools, executor, metadata=metadata, errors=collect_errors)
     poller = Poller(
         services=services,
         lease=lease,
@@ -113,7 +114,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         UnknownJobs(services, pools=pools).task,
     )
     if options.metrics is not None:
-        maintenance.add(options.metrics.task)
+        maintenance.add(*options.metrics.tasks)
     return Worker(
         services=services,
         executor=executor,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,8 +18,10 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store import Store
+from actorjobs._store.purge import Periods
 from actorjobs._store.records import Backlog
 from actorjobs._tasks import Background, Periodic
+from actorjobs._worker.maintenance.retention import RETENTION_INTERVAL
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._metrics import catalog as metrics
@@ -57,6 +59,7 @@ class RuntimeMetrics(Subscriber):
         dropped: Callable[[], int],
         destination: Destination,
         tenants: Collection[str],
+        retention: Periods,
     ) -> None:
         """Create the metrics. `dropped()` returns the total of dropped observations."""
         self.runs = RunMetrics(meters, destination=destination, tenants=tenants)
@@ -69,11 +72,25 @@ class RuntimeMetrics(Subscriber):
         self._totals: dict[str, int] = {}
         self._reading: Reading = {}
         self._backlog = BacklogMeter(store=store, broker=broker, queues=queues, owner=self._owner)
+        self._retention = retention
+        self._retention_reading: Reading = {}
         self._sampler = Background(name="actorjobs-metrics", work=self._sample_forever)
 
     @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="backlog", interval=BACKLOG_SECONDS, run=self._backlog.count)
+    def tasks(self) -> Sequence[MaintenanceTask]:
+        return (
+            MaintenanceTask(name="backlog", interval=BACKLOG_SECONDS, run=self._backlog.count),
+            MaintenanceTask(name="overdue retention", interval=RETENTION_INTERVAL, run=self._measure_retention),
+        )
+
+    async def _measure_retention(self) -> float | None:
+        if not self._backlog.reading():  # Only the metrics leader has a reading.
+            self._retention_reading = {}
+            return POLL_INTERVAL
+        self._retention_reading = {
+            metrics.RETENTION_OVERDUE: {(): await self._store.retention.overdue(self._retention)}
+        }
+        return None
 
     def _owner(self) -> str | None:
         worker = self._worker()
@@ -132,7 +149,12 @@ class RuntimeMetrics(Subscriber):
 
     def _sample(self) -> None:
         self._export_counters()
-        self._reading = {**self._read_worker(), **self._read_broker(), **self._backlog.reading()}
+        self._reading = {
+            **self._read_worker(),
+            **self._read_broker(),
+            **self._backlog.reading(),
+            **self._retention_reading,
+        }
 
     def _export_counters(self) -> None:
         """Export the increase in other components' counters since the last sample."""

@@ -11,17 +11,19 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 CHUNK = 100_000
 PAYLOAD = '{"email":"someone-%s@example.org","title":"a title of some length, as such titles are"}'
 
-# One in 100,000 runs is of a rare job, one in 50,000 has a tag; one in 100 is a dead letter, one in 200 was canceled.
+# One in 100,000 runs is of a rare job, as many have a tenant, and one in 50,000 has a tag.
+# One in 100 is a dead letter, and one in 200 was canceled.
 RUNS = """
 INSERT INTO actorjobs_runs (id, namespace, job, queue, priority, state, attempt, max_attempts, payload, tags,
   inserted_at, available_at, claimed_at, attempted_at, finished_at, claimed_by,
-  error_group)
+  error_group, tenant)
 SELECT {id}, :namespace, CASE WHEN n % 100000 = 7 THEN 'bench:rare' ELSE 'bench:noop' END, 'bench', 4,
   CASE WHEN n >= :waiting_from THEN 'queued' WHEN n % 100 = 3 THEN 'dead_lettered' WHEN n % 200 = 5 THEN 'canceled'
     ELSE 'succeeded' END,
   CASE WHEN n >= :waiting_from THEN 0 ELSE 1 END, 5, {payload}, CASE WHEN n % 50000 = 9 THEN '["rare"]' END,
   {at}, {at}, {at}, {at}, CASE WHEN n >= :waiting_from THEN NULL ELSE {at} END, 'worker',
-  CASE WHEN n % 100 = 3 AND n < :waiting_from THEN {group} END
+  CASE WHEN n % 100 = 3 AND n < :waiting_from THEN {group} END,
+  CASE WHEN n % 100000 = 11 THEN 'small' ELSE '' END
 FROM {numbers}
 """
 ATTEMPTS = """
@@ -35,7 +37,7 @@ _NUMBER_BYTES = " || ".join(
 )
 DIALECTS = {
     "sqlite": {
-        "id": f"CAST(x'01a000000000700080000000' || {_NUMBER_BYTES} AS BLOB)",
+        "id": f"CAST(x'01a0' || {_NUMBER_BYTES} || x'700080000000' || {_NUMBER_BYTES} AS BLOB)",
         "payload": f"printf('{PAYLOAD}', n)",
         "group": "printf('%016x', n / 100 % 50)",
         "at": "(CAST(strftime('%s', 'now') AS INTEGER) - 86400) * 1000000 + n * 1000",
@@ -43,7 +45,7 @@ DIALECTS = {
         "SELECT n FROM s)",
     },
     "postgresql": {
-        "id": "CAST('01a00000-0000-7000-8000-' || lpad(to_hex(n), 12, '0') AS uuid)",
+        "id": "CAST('01a0' || lpad(to_hex(n), 8, '0') || '70008000' || lpad(to_hex(n), 12, '0') AS uuid)",
         "group": "lpad(to_hex(n / 100 % 50), 16, '0')",
         "payload": "'" + PAYLOAD.replace("%s", "' || n || '") + "'",
         "at": "now() - interval '1 day' + n * interval '1 millisecond'",

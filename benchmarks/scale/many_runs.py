@@ -27,6 +27,7 @@ from typing import Any
 import httpx
 
 import actorjobs as aj
+from actorjobs._model.run import shorten_id
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from benchmarks.harness.command import parse, positive_int
@@ -93,7 +94,7 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
             ("job=bench:noop", {"job": "bench:noop"}),
             ("job=bench:rare", {"job": "bench:rare"}),
             ("tag=rare", {"tag": "rare"}),
-            ("tenant=unknown", {"tenant": "unknown"}),
+            ("tenant=small", {"tenant": "small"}),
             ("search=someone-77@", {"search": "someone-77@"}),
             ("search=noop someone-77@, 0.15 s", {"search": "noop someone-77@", "search_seconds": 0.15}),
         )
@@ -106,11 +107,7 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
             flush=True,
         )
         oldest = (await runtime._session.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
-        label = "find the oldest run by ID suffix"
-        try:
-            await timed(label, lambda: runtime.runs.find(oldest[-12:]))
-        except aj.InvalidOption as error:  # In a very large store, the search reaches its time limit.
-            print_line(f"  {label:<34} {error}")
+        await timed("find the oldest run by short ID", lambda: runtime.runs.find(shorten_id(oldest)))
         await timed("counts", runtime.runs.counts)
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
         await timed("count_by_state", runtime.runs.count_by_state)

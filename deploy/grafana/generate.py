@@ -222,6 +222,13 @@ OVERVIEW = [
         threshold=60,
     ),
     graph(
+        "Overdue retention",
+        "The time since the oldest deletable run exceeded its retention period",
+        (current(catalog.RETENTION_OVERDUE, aggregate="max"), "delay"),
+        unit="s",
+        threshold=3600,
+    ),
+    graph(
         "Depth by queue",
         "Runs that are due and waiting for a slot",
         levels(catalog.QUEUE_DEPTH, QUEUE_NAME, where=READY),

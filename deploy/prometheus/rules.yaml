@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: A schedule is overdue by {{ $value | humanizeDuration }}
           action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
+      - alert: ActorjobsRetentionOverdue
+        expr: max (actorjobs_retention_overdue_seconds) > 3600
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: The deletion of old runs is overdue by {{ $value | humanizeDuration }}
+          action: The database grows until retention catches up. Run `actorjobs doctor`, and check the oldest worker's log.
       # increase() ignores the first sample of a series, which is above 0 if a run fails before the first scrape. The
       # alerts on single events therefore count the full value of a series that had no samples in the preceding hour.
       - alert: ActorjobsDeadLetters

@@ -352,3 +352,17 @@ tests:
             exp_annotations:
               summary: The number of jobs, queues or tenants exceeds the cardinality limit
               action: The excess is merged into one series. List fewer tenants in metric_tenants, and avoid dynamic job names.
+
+  - name: retention that stays overdue raises an alert
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_retention_overdue_seconds{instance="a"}', values: 7200x10 60x10 7200x40 }
+    alert_rule_test:
+      - { eval_time: 40m, alertname: ActorjobsRetentionOverdue, exp_alerts: [] }
+      - eval_time: 55m
+        alertname: ActorjobsRetentionOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: The deletion of old runs is overdue by 2h 0m 0s
+              action: The database grows until retention catches up. Run `actorjobs doctor`, and check the oldest worker's log.

@@ -78,7 +78,7 @@ async def test_run_that_reports_progress_is_not_stuck(stores: Stores, sqlite_url
 
     async def may_be_stuck() -> bool:
         assert await store.workers.heartbeat("w1") is not None
-        [late] = [finding for finding in await diagnose(store, {}) if "have been due for" in finding.message]
+        [late] = [finding for finding in await diagnose(store, {}, {}) if "have been due for" in finding.message]
         return "may be stuck" in late.advice
 
     await clock.advance(seconds=120)

@@ -6,7 +6,6 @@ import os
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
 
-from actorjobs._store import Store, open_store, retention
+from actorjobs._store import Store, open_store
 from actorjobs._store.schema import comparison
 from actorjobs._store.schema.tables import metadata, runs, schedules
 from actorjobs._store.sql.migrate import upgrade
-from actorjobs._store.workflows import batches
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance import OpenStore, OpenTransaction
@@ -54,10 +52,7 @@ def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
 
 
 def cache_startup_work(patch: pytest.MonkeyPatch) -> None:
-    """Cache the pure functions that dominate a runtime's schema check and first purge."""
-    for module, name in ((retention, "is_needed"), (batches, "is_active_parent")):
-        patch.setattr(module, name, cache(getattr(module, name)))
-
+    """Cache the pure functions that dominate a runtime's schema check."""
     compare_column = comparison._compare_column
     differences: dict[object, str | None] = {}
 

@@ -29,8 +29,9 @@ from actorjobs._store import Store, open_store
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
+from actorjobs._store.purge import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
+from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
 from actorjobs._store.sql import migrate, pooled, scan_cursor
 from actorjobs._store.sql.new_rows import envelopes_to_rows
 from actorjobs._store.workflows import admission
@@ -859,7 +860,9 @@ async def test_purge_reads_only_rows_it_deletes(store: Store, admin: AsyncEngine
             text("UPDATE actorjobs_runs SET finished_at = now() + interval '1 day' WHERE CAST(id AS text) > '1'")
         )
     await _vacuum(admin)
-    old = store.retention._select_old_runs(None, RunState.SUCCEEDED, EPOCH, datetime.now(UTC)).limit(100)
+    purger = store.retention._purger
+    [window] = [window async for window in purger._find_windows(_Cohort(RunState.SUCCEEDED, 0), datetime.now(UTC))]
+    old = purger._select_runs(runs.c.id, *window, *_is_deletable()).limit(100)
     query = old.compile(dialect=admin.dialect, compile_kwargs={"literal_binds": True})
     async with admin.connect() as connection:
         await connection.execute(text("SET enable_seqscan = off"))  # Match the store's connections.

@@ -34,7 +34,7 @@ async def test_doctor_reports_prepared_transactions_and_replication_slots(
 
         async def doctor_reports(fragment: str) -> bool:
             return any(
-                fragment in f"{finding.message} {finding.advice}" for finding in await doctor.diagnose(store, {})
+                fragment in f"{finding.message} {finding.advice}" for finding in await doctor.diagnose(store, {}, {})
             )
 
         session = await asyncpg.connect(primary.url)

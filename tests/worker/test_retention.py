@@ -39,7 +39,7 @@ async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, mo
         services = core_on(store, clock)
         maintenance = Maintenance(services, lease)
         maintenance.add(retention.retention_task(services, KEEP))
-        await clock.advance(retention.RETENTION_INTERVAL)
+        await clock.advance(retention.VIRTUAL_RETENTION_INTERVAL)
         await maintenance.catch_up(lambda: None)
         return (await store.runs.count_by_state(RunFilter()))[RunState.CANCELED]
 

@@ -35,6 +35,7 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
+from actorjobs._store.purge import Periods
 from actorjobs._store.records import QueueInfo, WorkerInfo, WorkerMetadata, active_metadata
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.rescue import rescue
@@ -58,6 +59,7 @@ VERY_LATE_SECONDS: Final = 600.0
 DAY: Final = timedelta(days=1)
 MAX_SHOWN: Final = 20
 OLD_TRANSACTION_SECONDS: Final = 600.0
+OVERDUE_RETENTION_SECONDS: Final = 3600.0
 CONNECTION_WARNING_RATIO: Final = 0.9
 """The fraction of the server's connection limit above which to warn."""
 
@@ -79,7 +81,7 @@ class Finding:
     advice: str = ""
 
 
-async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Finding]:
+async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: Periods) -> list[Finding]:
     """Run all checks, and report `Runtime.startup_errors` along with their findings.
 
     A check that raises becomes an error finding, so it does not hide the other results.
@@ -104,6 +106,8 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Find
         "time zones": _check_time_zones,
         "dependencies": _check_dependencies,
         "batches": _check_batches,
+        "retention": lambda store: _check_retention(store, retention),
+        "indexes": _check_indexes,
         "encryption": _check_encryption,
     }
     findings: list[Finding] = []
@@ -115,6 +119,28 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Find
         except Exception as error:
             findings.append(Finding(name, "error", f"check failed: {type(error).__name__}: {error}"))
     return findings
+
+
+async def _check_retention(store: Store, retention: Periods) -> list[Finding]:
+    # The leader deletes the runs, and its settings may differ from those of this process.
+    workers = sorted(await store.workers.list(), key=lambda worker: worker.is_dead)
+    if periods := next((worker.metadata.retention for worker in workers if worker.metadata), None):
+        retention = {state: periods.get(state) for state in retention}
+    seconds = await store.retention.overdue(retention)
+    if seconds <= OVERDUE_RETENTION_SECONDS:
+        return [Finding("retention", "ok", "old runs are deleted on time")]
+    advice = "The oldest active worker deletes old runs. Start one, or check its log and the load on the database."
+    return [
+        Finding("retention", "warning", f"the deletion of old runs is overdue by {format_duration(seconds)}", advice)
+    ]
+
+
+async def _check_indexes(store: Store) -> list[Finding]:
+    advice = "Run `actorjobs db upgrade`, which builds missing indexes."
+    return [
+        Finding("indexes", "warning", f"{name} is missing or unfinished, so some queries are slow", advice)
+        for name in await store.missing_indexes()
+    ]
 
 
 async def _check_encryption(store: Store) -> list[Finding]:

@@ -106,16 +106,7 @@ class AuditStore(Repository):
         Raises:
             StorePermissionDenied: The log is append-only for this database user.
         """
-        return purge_audit_entries(connection, self._context.namespace, before)
-
-
-def find_old_audit_entries(connection: Connection, namespace: str, before: datetime) -> Sequence[int]:
-    """Return the IDs of up to 1,000 entries older than `before`."""
-    query = select(audit_log.c.id).where(audit_log.c.namespace == namespace, audit_log.c.at < before)
-    return connection.execute(query.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).scalars().all()
-
-
-def purge_audit_entries(connection: Connection, namespace: str, before: datetime) -> int:
-    ids = find_old_audit_entries(connection, namespace, before)
-    connection.execute(delete(audit_log).where(audit_log.c.id.in_(ids)))
-    return len(ids)
+        query = select(audit_log.c.id).where(audit_log.c.namespace == self._context.namespace, audit_log.c.at < before)
+        ids = connection.scalars(query.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).all()
+        connection.execute(delete(audit_log).where(audit_log.c.id.in_(ids)))
+        return len(ids)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, delete, insert, select, update
+from sqlalchemy import Connection, insert, select, update
 
 from actorjobs._codec import encode
 from actorjobs._store.admin.audit import truncate_name
@@ -105,9 +105,3 @@ def _row_to_operation(row: Row, now: datetime) -> Operation:
         values["error"] = f"The process exited after {row['processed']:,} of {total}. Start the operation again."
     failed: Mapping[str, str] = read_json_column(row, "failed", dict, []) or {}
     return Operation(**values, failed=failed)
-
-
-def purge_operations(connection: Connection, namespace: str, now: datetime) -> None:
-    connection.execute(
-        delete(operations).where(operations.c.namespace == namespace, operations.c.seen_at < now - OPERATION_RETENTION)
-    )

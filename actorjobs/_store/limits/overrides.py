@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select
@@ -16,7 +16,7 @@ from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, sel
 from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
-from actorjobs._store.context import Repository, StoreContext, delete_named, reads, sanitize_text, writes
+from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
@@ -234,15 +234,6 @@ def compute_usage(
             )
         )
     return usages
-
-
-def purge_keys(connection: Connection, namespace: str, now: datetime) -> None:
-    """Delete keys that have been unused for so long that their state is obsolete.
-
-    A claim recreates a key when it is needed again.
-    """
-    unused = limit_keys.c.namespace == namespace, limit_keys.c.used_at < now - KEY_RETENTION
-    delete_named(connection, limit_keys, *unused)
 
 
 def _merge_limits(connection: Connection, context: StoreContext, settings: Sequence[LimitSetting]) -> Partitions:

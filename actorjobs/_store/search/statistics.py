@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from sqlalchemy import Connection, delete, select
+from sqlalchemy import Connection, select
 
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import AttemptStats, BacklogSample
@@ -104,13 +104,6 @@ def quantile(within: Sequence[int], fraction: float) -> float | None:
         if seen >= threshold > 0:
             return bound
     return None
-
-
-def purge_statistics(connection: Connection, namespace: str, now: datetime) -> None:
-    for span, retention in STATISTICS_RETENTION.items():
-        conditions = (statistics.c.namespace == namespace, statistics.c.span == span)
-        connection.execute(delete(statistics).where(*conditions, statistics.c.at < now - retention))
-    connection.execute(delete(backlog).where(backlog.c.namespace == namespace, backlog.c.at < now - BACKLOG_RETENTION))
 
 
 def _to_columns(counts: AttemptStats) -> dict[str, Any]:

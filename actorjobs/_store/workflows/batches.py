@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, Literal, TypeAlias
 
 import orjson
@@ -52,7 +53,7 @@ from actorjobs._model.run import (
     new_id,
     parse_batch_id,
 )
-from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
+from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.bulk import (
@@ -804,65 +805,32 @@ def _shared_runs(context: StoreContext, tenant: str) -> Any:
     return query.where(runs.c.namespace == context.namespace, runs.c.tenant == tenant, is_unsuccessful, is_shared)
 
 
-def _is_awaited() -> ColumnElement[bool]:
-    """Build the SQL condition that an outside run depends on a batch or its runs."""
-    member = runs.alias("member")
+def _has_outside_dependent() -> ColumnElement[bool]:
+    """Build the SQL condition that the dependent in a row of `dependencies` is a run outside a batch."""
     dependent = runs.alias("dependent")
-    batch_values = [_BATCH_TEXT, *_CALLBACK_BATCHES]
-    elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in(batch_values))
-    is_outside = (
-        exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
+    elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in([_BATCH_TEXT, *_CALLBACK_BATCHES]))
+    return exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
+
+
+@cache
+def is_batch_needed() -> ColumnElement[bool]:
+    """Build the SQL condition that its parent, its filler, or an outside run needs a batch."""
+    parent = batches.alias("around")
+    return or_(
+        exists().where(parent.c.id == batches.c.parent),
+        exists().where(dependencies.c.depends_on_id == batches.c.id, _has_outside_dependent()),
+        is_active_parent(batches.c.filler_id, batches.c.created_at),
     )
+
+
+@cache
+def has_needed_member() -> ColumnElement[bool]:
+    """Build the SQL condition that a run in a batch holds a key, or that an outside run needs it."""
+    member = runs.alias("member")
+    batch_values = [_BATCH_TEXT, *_CALLBACK_BATCHES]
+    is_on_member = member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id
     awaited = select(member.c.id).where(is_awaited(member.c.id) | is_holding(member)).limit(1)
     return or_(
-        exists().where(dependencies.c.depends_on_id == batches.c.id, is_outside),
-        exists().where(member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id, is_outside),
+        exists().where(*is_on_member, _has_outside_dependent()),
         *(awaited.where(member.c.batch == value).scalar_subquery().is_not(None) for value in batch_values),
     )
-
-
-_IS_AWAITED = _is_awaited()
-
-
-def purge_batches(
-    context: StoreContext, connection: Connection, until: Mapping[BatchState, datetime], limit: int
-) -> int:
-    """Delete the batches that finished before `until[state]`, with all their runs.
-
-    At most `limit` runs and batches are deleted. A batch is kept while its parent
-    exists, while an outside run depends on it or on one of its runs, and while the run
-    that filled it is an active parent (see `is_active_parent`). Runs that other batches
-    have adopted are detached instead of deleted.
-
-    Returns:
-        The number of runs and batches that were processed.
-    """
-    parent = batches.alias("around")
-    has_parent = exists().where(parent.c.id == batches.c.parent)
-    deleted = 0
-    for state, moment in until.items():
-        ended = (batches.c.namespace == context.namespace, batches.c.state == state.value, batches.c.ended_at < moment)
-        old = (
-            select(batches.c.id)
-            .where(*ended, ~has_parent, ~_IS_AWAITED, ~is_active_parent(batches.c.filler_id, batches.c.created_at))
-            .limit(1)
-            .with_for_update(skip_locked=True, of=batches)
-        )
-        while deleted < limit and (batch_id := connection.execute(old).scalar()) is not None:
-            batch_values = [batch_id, *callback_batch_ids(batch_id)]
-            members = select(runs.c.id).where(runs.c.batch.in_(batch_values)).limit(limit - deleted)
-            ids = connection.execute(members).scalars().all()
-            if ids:
-                adopted = select(dependencies.c.depends_on_id).join(
-                    batches, batches.c.id == dependencies.c.dependent_id
-                )
-                shared = set(connection.execute(adopted.where(dependencies.c.depends_on_id.in_(ids))).scalars())
-                if shared:
-                    connection.execute(update(runs).where(runs.c.id.in_(shared)).values(batch=None))
-                delete_runs(connection, [run_id for run_id in ids if run_id not in shared])
-                deleted += len(ids)
-            if deleted < limit:
-                connection.execute(delete(dependencies).where(dependencies.c.dependent_id == batch_id))
-                connection.execute(delete(batches).where(batches.c.id == batch_id))
-                deleted += 1
-    return deleted

@@ -341,11 +341,3 @@ def adopt_messages(context: StoreContext, connection: Connection, run_ids: Colle
         connection, messages, (({"id": row["id"]}, {"recipient_id": row["recipient_id"], **cleared}) for row in adopted)
     )
     return _wake_recipients(context, connection, adopted, locked, context.now(connection))
-
-
-def purge_messages(connection: Connection, namespace: str, now: datetime) -> None:
-    """Delete the expired messages: those without a run, and keys of earlier generations."""
-    expired = select(messages.c.id).where(messages.c.namespace == namespace, messages.c.expires_at <= now)
-    ids = connection.execute(expired.limit(20 * BATCH_SIZE).with_for_update(skip_locked=True)).scalars().all()
-    if ids:
-        connection.execute(delete(messages).where(among(messages.c.id, ids)))

@@ -11,7 +11,8 @@ from actorjobs._worker.maintenance.task import MaintenanceTask, throttle
 
 EXPIRY_INTERVAL = 1.0
 EXPIRE_LIMIT = 500
-RETENTION_INTERVAL = 300.0
+RETENTION_INTERVAL = 60.0
+VIRTUAL_RETENTION_INTERVAL = 300.0
 PURGE_LIMIT = 2000
 
 
@@ -28,7 +29,7 @@ def retention_task(services: Services, retention: Mapping[RunState, float | None
         interval=RETENTION_INTERVAL,
         run=partial(_purge, services, retention),
         leader_only=True,
-        virtual_interval=RETENTION_INTERVAL,
+        virtual_interval=VIRTUAL_RETENTION_INTERVAL,
     )
 
 
@@ -45,6 +46,7 @@ async def expire(services: Services) -> bool:
 async def _purge(services: Services, retention: Mapping[RunState, float | None]) -> bool:
     started_at = services.clock.monotonic()
     purged = await services.store.retention.purge(retention, PURGE_LIMIT)
-    if purged.has_more:
-        await throttle(services.clock, started_at, share=1 / 8)  # Leave database capacity for dispatches and claims.
+    # On a server, a purge blocks no other transaction, and pausing it would save no work.
+    if purged.has_more and services.store.has_one_writer:
+        await throttle(services.clock, started_at, share=1 / 2)
     return purged.has_more

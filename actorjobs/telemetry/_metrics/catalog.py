@@ -196,6 +196,12 @@ OLDEST_AGE = _gauge(
 SCHEDULE_OVERDUE = _gauge(
     "actorjobs.schedule.overdue", "s", "Delay of the most overdue schedule, or 0 if all are on time", is_global=True
 )
+RETENTION_OVERDUE = _gauge(
+    "actorjobs.retention.overdue",
+    "s",
+    "Time since the oldest deletable run or batch exceeded its retention period, or 0 if retention is keeping up",
+    is_global=True,
+)
 SLOTS = _sum(
     "actorjobs.worker.slots",
     "{slot}",

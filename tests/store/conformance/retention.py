@@ -35,7 +35,7 @@ async def purge(store: Store, keep: Mapping[RunState, float | None], limit: int 
     deleted = 0
     for _ in range(100):
         purged = await store.retention.purge(keep, limit)
-        assert purged.deleted <= limit
+        assert purged.deleted <= limit * len(TERMINAL)  # The limit applies to each kind.
         deleted += purged.deleted
         if not purged.has_more:
             return deleted
