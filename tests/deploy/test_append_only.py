@@ -17,6 +17,7 @@ import actorjobs as aj
 from actorjobs._store.schema.tables import audit_log
 from actorjobs.web import Dashboard, Tokens, User
 from tests.deploy.test_postgres_roles import PASSWORD, Database, database, flaky
+from tests.store.conformance.retention import purge
 from tests.store.databases import admin_engine
 from tests.support.waiting import becomes
 
@@ -90,8 +91,7 @@ async def check_append_only(url: str, *, owner_url: str) -> None:
         assert runtime.health == {}
     # The first retention sweep is denied permission to delete the old entry.
     async with aj.Runtime(store=url).client() as client:
-        purged = await client.store.retention.purge(dict.fromkeys(aj.RunState, 0.0), 10)
-        assert (purged.deleted, purged.has_more) == (2, False)
+        assert await purge(client.store, dict.fromkeys(aj.RunState, 0.0)) == 2
         assert [entry.action async for entry in client.audit.export()] == expected
     async with aj.Runtime(store=owner_url).client() as owner:
         assert await owner.audit.purge(datetime.now(UTC) - timedelta(days=365)) == 1
