@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -186,7 +186,8 @@ class ExternalDatabase:
     ) -> T:
         for is_retry in (False, True):
             try:
-                with suppress_instrumentation(), connected() as connection:
+                with suppress_instrumentation(), ExitStack() as outer, connected() as connection:
+                    outer.enter_context(self._backend.confirm_commits(connection.connection.driver_connection))
                     return work(connection)
             except (IntegrityError, DataError) as error:
                 if not self.is_data_error(error):
@@ -205,7 +206,7 @@ class ExternalDatabase:
                     translated.may_have_committed = is_retry
                     raise translated from error
                 if isinstance(error, StoreUnavailable):
-                    error.may_have_committed = is_retry
+                    error.may_have_committed |= is_retry
                 raise
         raise AssertionError("unreachable")
 

@@ -99,7 +99,7 @@ class Attempts:
                 for group in groups
                 for result in context.dialect.claim_due(connection, context.namespace, group, owner)
             ],
-            only="one statement" if len(groups) == 1 else None,
+            only="one statement" if len(groups) == 1 else "polling",
         )
 
     def _quarantine_unclaimable(self, requests: Sequence[ClaimRequest], owner: str, connection: Connection) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -80,6 +80,11 @@ class Backend:
     """A function that returns whether an error aborted a driver connection's transaction.
 
     Without it, every write on an application's own connection needs a savepoint.
+    """
+    confirm_commits: Callable[[Any], AbstractContextManager[object]] = nullcontext
+    """A function that wraps a block that may commit on an application's driver connection.
+
+    It raises `StoreUnavailable` if a commit succeeds without being replicated.
     """
     external_notify: Callable[[Any, str, float], None] | None = None
     """A function that sends a notification on an application's connection.

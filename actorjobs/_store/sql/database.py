@@ -42,12 +42,18 @@ by spaces. `None` means that anything may have changed.
 Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
-TransactionHint: TypeAlias = Literal["text", "one statement", "one write", "migration"]
+TransactionHint: TypeAlias = Literal["text", "one statement", "one write", "polling", "migration"]
 """A promise about a transaction's contents, which lets some databases run it faster.
 
-`"text"` means only `text()` statements, `"one statement"` means a single statement, and
-`"one write"` means one write plus any number of reads that take no locks. A `"migration"`
-may build indexes, so it is exempt from any timeout on whole transactions.
+- `"text"`: only `text()` statements.
+- `"one statement"`: a single `text()` statement. If it skips rows, *lookups* of those rows
+  may follow, which must be SQLAlchemy expressions.
+- `"one write"`: one write, plus any number of reads that take no locks.
+- `"polling"`: a search for work, which usually changes nothing.
+- `"migration"`: may build indexes, so it is exempt from any timeout on whole transactions.
+
+Only a lookup or a transaction without a hint may report that an earlier write has
+succeeded, because only these wait for a synchronous standby when they change nothing.
 """
 
 TIMEOUT_SECONDS = 10.0

@@ -143,7 +143,7 @@ class DependencyStore(Repository):
         if not ended and not batch_ids:
             return UnblockResult()
         signal = partial(signal_waits, self._context, ended=ended)
-        resumed, deferred = await self._context.database.write(signal) if ended else ((), ())
+        resumed, deferred = await self._context.database.write(signal, only="polling") if ended else ((), ())
 
         def find(connection: Connection) -> Candidates:
             ids = {"ids": list(ended)}
@@ -160,7 +160,7 @@ class DependencyStore(Repository):
         )
         if not await check:
             return UnblockResult()
-        resumed = await self._context.database.write(self._wake_missed)
+        resumed = await self._context.database.write(self._wake_missed, only="polling")
         return _with_due(await self._advance(self._find_missed), resumed)
 
     def _wake_missed(self, connection: Connection) -> Sequence[NextAttempt]:

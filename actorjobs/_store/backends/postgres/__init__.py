@@ -10,6 +10,7 @@ from actorjobs._store.backends.postgres.driver_connections import borrow
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_info
+from actorjobs._store.backends.postgres.standby import confirm_commits
 from actorjobs._store.backends.postgres.urls import OPTIONS, parse_url
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.credentials import CredentialSource
@@ -57,6 +58,7 @@ BACKEND = Backend(
     external_drivers={"psycopg": "psycopg", "psycopg2": "psycopg2"},
     external_options={"use_native_hstore": False},
     is_aborted=_is_aborted,
+    confirm_commits=confirm_commits,
     external_notify=_notify,
     borrow=borrow,
     busy_connections=busy_connections,

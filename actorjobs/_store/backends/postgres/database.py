@@ -12,7 +12,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import methodcaller
@@ -25,6 +25,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_connection_query, notify_parameters
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
@@ -44,6 +45,7 @@ from actorjobs._store.sql.database import (
     OnNotification,
     PipelinedConnection,
     TransactionHint,
+    fetch_many,
     in_background,
 )
 from actorjobs._store.sql.pooled import (
@@ -68,6 +70,7 @@ ECHO_TRIES = 5
 LISTEN_CHECK_SECONDS = 20.0
 """The interval between checks of a listener that receives no notifications."""
 _SESSION = {
+    "client_min_messages": "warning",  # See `standby.check_confirmed`.
     "default_transaction_isolation": "read committed",
     "enable_seqscan": "off",
     "jit": "off",
@@ -123,7 +126,6 @@ class _Direct(PipelinedConnection):
             rows: list[Any] = await_only(
                 driver.fetch(sql, *arguments[0]) if len(arguments) == 1 else driver.fetchmany(sql, arguments)
             )
-            return rows
         except BaseException as error:
             has_response = hasattr(error, "sqlstate") or isinstance(error, ValueError)
             # After a cancellation or timeout, the connection may still be busy.
@@ -133,6 +135,9 @@ class _Direct(PipelinedConnection):
             if not isinstance(error, Exception) or isinstance(error, TimeoutError | OSError):
                 raise
             raise DBAPIError(sql, None, error, hide_parameters=True, connection_invalidated=is_lost) from error
+        else:
+            standby.check_confirmed(driver)
+            return rows
         finally:
             if self._pooled is None:
                 pooled.close()
@@ -154,6 +159,23 @@ class _Direct(PipelinedConnection):
             transaction.execute(_COMMIT)
         finally:
             pooled.close()
+
+
+class _OneStatement(ExitStack, PipelinedConnection):
+    """A stand-in for a connection that autocommits until a lookup begins a transaction."""
+
+    def __init__(self, direct: _Direct, begin: Connected) -> None:
+        super().__init__()
+        self._connection: Any = direct
+        self._begin = begin
+
+    def execute(self, statement: Any, values: Any = None) -> Any:
+        if not isinstance(statement, TextClause) and isinstance(self._connection, _Direct):
+            self._connection = self.enter_context(self._begin())
+        return self._connection.execute(statement, values)
+
+    def fetch_many(self, statement: TextClause, parameters: Sequence[Mapping[str, Any]]) -> list[Any]:
+        return fetch_many(self._connection, statement, parameters)
 
 
 _BEGIN = text("BEGIN ISOLATION LEVEL READ COMMITTED")
@@ -188,6 +210,7 @@ async def _connect_and_configure(on_other_isolation: Callable[[], None], /, **op
     """
     connection = await connect(**options)
     try:
+        connection.add_log_listener(standby.record_warning)
         # Otherwise, one timestamp after the year 9999 would make a whole result
         # unreadable.
         await connection.set_type_codec(
@@ -225,6 +248,7 @@ class PostgresDatabase(PooledDatabase):
             connect_timeout_seconds=options["timeout"],
         )
         self._has_prepared = self.has_autocommit = "statement_cache_size" not in options
+        standby.track_statements(engine)
         autocommit_engine = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._direct = _Direct(autocommit_engine)
         self._reading = autocommit_engine if self._has_prepared else engine
@@ -281,17 +305,28 @@ class PostgresDatabase(PooledDatabase):
     async def write(
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
-        connected: Connected = self._engine.begin
+        connected: Connected = partial(self._begin, self._engine, only)
         # Without a transaction, a proxy may prepare a statement on one server
         # connection and execute it on another.
         if only == "one statement" and self.has_autocommit:
             # Without BEGIN and COMMIT, this takes one round trip instead of three.
-            connected = partial(nullcontext, self._direct)
+            connected = partial(_OneStatement, self._direct, connected)
         elif only == "text" and self._has_prepared:
             connected = self._direct.begin
         elif only == "one write" and self.has_autocommit:
-            connected = self._reading.connect
+            connected = partial(self._begin, self._reading, only)
         return await self._run_transaction(connected, work, throttled=throttled)
+
+    @staticmethod
+    @contextmanager
+    def _begin(engine: Engine, only: TransactionHint | None) -> Generator[Connection]:
+        """Open a transaction that succeeds only if the synchronous standby confirms it."""
+        with engine.connect() as connection:
+            is_acknowledged = only in (None, "one statement")
+            barrier = standby.barrier(connection, lookups_only=only is not None) if is_acknowledged else nullcontext()
+            with connection.begin(), barrier:
+                yield connection
+            standby.check_confirmed(connection.connection.driver_connection)
 
     def _track_connection(self, connection: Any, _record: Any) -> None:
         self._connections.add(connection.driver_connection)

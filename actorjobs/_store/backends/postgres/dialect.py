@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, NamedTuple
@@ -38,6 +38,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
+from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.indexes import build_indexes
 from actorjobs._store.backends.postgres.schema import PostgresSchema
@@ -446,11 +447,11 @@ _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 
 
 # Prefer index scans, as on the store's own connections.
-_ENTER_USER_TRANSACTION = text("""
+_ENTER_USER_TRANSACTION = text(f"""
 SELECT current_setting('lock_timeout') AS lock_timeout, current_setting('enable_seqscan') AS enable_seqscan,
   CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid,
   (pg_identify_object(CAST('pg_class' AS regclass), to_regclass('actorjobs_runs'), 0)).identity AS runs_name,
-  set_config('enable_seqscan', 'off', true)
+  {standby.HAS_SYNCHRONOUS_STANDBY} AS has_standby, set_config('enable_seqscan', 'off', true)
 """)
 _RESTORE_SETTINGS = text("""
 SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqscan', :enable_seqscan, true)
@@ -495,14 +496,14 @@ class PostgresDialect(Dialect):
         self._time_parameters: Callable[[], dict[str, Any]] = (
             (lambda: {"now": clock.now()}) if self.binds_time else dict
         )
-        self._add_each = self._prepare(_ADD_EACH)
-        self._add_uniform = self._prepare(_ADD_UNIFORM)
+        self._add_each = standby.mark_as_change(self._prepare(_ADD_EACH))
+        self._add_uniform = standby.mark_as_change(self._prepare(_ADD_UNIFORM))
         self._claim = self._prepare(_CLAIM_DUE)
         self._next = self._prepare(_NEXT)
-        self._settle = self._prepare(_SETTLE)
+        self._settle = standby.mark_as_change(self._prepare(_SETTLE))
         self._save_steps = self._prepare(_SAVE_STEPS)
         self._save_progress = self._prepare(_SAVE_PROGRESS)
-        self._settle_unlocked = self._prepare(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED"))
+        self._settle_unlocked = standby.mark_as_change(self._prepare(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED")))
         self._claim_poison_candidates = self._prepare(_CLAIM_POISON_CANDIDATES)
         self._backoffs: dict[str, float] = {}
         """The next backoff of each queue whose last claim hit the concurrency limit."""
@@ -710,8 +711,11 @@ class PostgresDialect(Dialect):
     @contextmanager
     def in_user_transaction(self, connection: Connection) -> Generator[object]:
         previous: Any = connection.execute(_ENTER_USER_TRANSACTION).one()
+        if previous.has_standby:
+            standby.track_statements(connection)
         try:
-            yield _RunsTable(previous.runs_oid, previous.runs_name)
+            with standby.barrier(connection) if previous.has_standby else nullcontext():
+                yield _RunsTable(previous.runs_oid, previous.runs_name)
         except ActorJobsError:
             connection.execute(_RESTORE_SETTINGS, previous._asdict())
             raise
