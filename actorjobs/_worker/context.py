@@ -126,7 +126,7 @@ class ContextBuilder:
 
     async def _check_no_journal(self, claim: Claim) -> None:
         try:
-            has_journal = await self._journal_writer.lookups.put(claim.run_id)
+            has_journal = await self._journal_writer.lookups.put(claim.fence)
         except ActorJobsError as error:
             raise WorkerIncompatible(f"Failed to check whether the run has recorded steps: {error}") from error
         if has_journal:
@@ -297,7 +297,7 @@ async def complete_attempts(
         nonlocal states
         if states is None:
             try:
-                states = await store.runs.states(run_ids)
+                states = await store.attempts.states({each.claim.run_id: each.claim.attempt for each in attempts})
             except ActorJobsError as error:  # If the transaction has committed, the fence rejects this failure.
                 return error
         # Retention may already have deleted a run that has succeeded.

@@ -46,12 +46,12 @@ class JournalWriter:
         journal = store.journal
         self.saves = GroupCommit[tuple[Fence, Entry], bool]("steps", partial(self._persist, journal.save))
         self.waits = GroupCommit[tuple[Fence, Wait], WaitResult | None]("waits", partial(self._persist, journal.wait))
-        self.loads = GroupCommit[str, Snapshot]("journal loads", partial(self._persist, journal.load))
+        self.loads = GroupCommit[Fence, Snapshot]("journal loads", partial(self._persist, journal.load))
         self.reloads = GroupCommit[tuple[Fence, Entry], Entry]("step reloads", partial(self._persist, journal.reload))
         self.roles = GroupCommit[tuple[Fence, Mapping[str, str | None]], bool](
             "step roles", partial(self._persist, journal.set_roles)
         )
-        self.lookups = GroupCommit[str, bool]("journal lookups", partial(self._persist, journal.exist))
+        self.lookups = GroupCommit[Fence, bool]("journal lookups", partial(self._persist, journal.exist))
         self.polls = GroupCommit[str, Sequence[str]]("wait polls", journal.poll)
         self.messages = GroupCommit[Message, Delivery]("messages", self._send, LOCKED_SECONDS)
         self.streams = GroupCommit[tuple[Fence, Sequence[Segment]], bool](
@@ -142,7 +142,7 @@ class StoredJournal:
             self._mark_active(-1)
 
     async def load(self) -> Snapshot:
-        snapshot = await self._track(self._writer.loads.put(self._fence.run_id))
+        snapshot = await self._track(self._writer.loads.put(self._fence))
         if self._initial is None and self._attempt.claim.lost_attempts:
             self._initial = {entry.name: entry for entry in snapshot.entries}
         return snapshot

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeAlias, overload
 
@@ -16,6 +16,8 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
+from actorjobs._store.engine.fresh_reads import read_claimed
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     RUNNING_SQL,
     WAITING_SQL,
@@ -41,6 +43,7 @@ No claim is larger than this.
 
 _OutcomeKey: TypeAlias = tuple[str, int, str, str]
 
+_OWNERS = select(runs.c.id, runs.c.attempt, runs.c.state, runs.c.claimed_by).where(among(runs.c.id))
 _WITHOUT_PAYLOAD = [
     literal("null").label(name) if name == "payload" else runs.c[name] for name in CLAIM_COLUMNS.values()
 ]
@@ -282,6 +285,16 @@ class Attempts:
         return await self._context.database.read(
             lambda connection: [_sanitize_claim(row) for row in connection.execute(query).mappings()]
         )
+
+    async def find_owned(self, owner: str, claimed: Mapping[str, int]) -> set[str]:
+        """Return the runs that a worker still owns, given their attempt numbers by run ID."""
+        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))
+        return {row.id for row in rows if (row.state, row.claimed_by) == (RunState.RUNNING, owner)}
+
+    async def states(self, claimed: Mapping[str, int]) -> Mapping[str, RunState]:
+        """Return the states of runs, never from before the claims of these attempt numbers."""
+        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))
+        return {row.id: RunState(row.state) for row in rows}
 
     async def lost(self, limit: int) -> Sequence[Claim]:
         """Return the claims of dead or missing workers, oldest first.

@@ -8,7 +8,18 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    bindparam,
+    case,
+    exists,
+    func,
+    insert,
+    literal_column,
+    select,
+    update,
+)
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
@@ -36,6 +47,7 @@ from actorjobs._store.context import (
     sanitize_text,
     writes,
 )
+from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.schema.bulk import (
     delete_rows,
     fetch_among,
@@ -43,17 +55,25 @@ from actorjobs._store.schema.bulk import (
     update_runs,
 )
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_RUN, attempts, messages, runs, steps, waits
+from actorjobs._store.schema.tables import (
+    HAS_STEPS_SQL,
+    KEEPS_RESULT,
+    WAITING_FOR_RUN,
+    attempts,
+    messages,
+    runs,
+    steps,
+    waits,
+)
 from actorjobs._store.sql.cipher import COLUMNS
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
-from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.workflows.rewind import load_recovery
 from actorjobs._store.workflows.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
-from actorjobs.errors import EncryptionKeyMissing
+from actorjobs.errors import EncryptionKeyMissing, LeaseLost
 
 KEY_RETENTION = timedelta(days=7)
 """The time that the key of a received message outlives its generation."""
@@ -69,8 +89,14 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
     return steps.c[name]
 
 
-_ENTRIES = select(steps.c.run_id, *map(_loaded_column, Entry._fields)).where(among(steps.c.run_id))
-_FINAL_ENTRIES = _ENTRIES.where(steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING)
+_ENTRY_COLUMNS = [_loaded_column(name) for name in Entry._fields]
+_CLAIMS = select(runs.c.id, runs.c.attempt).where(among(runs.c.id))
+_ENTRIES = _CLAIMS.add_columns(*_ENTRY_COLUMNS).outerjoin_from(runs, steps, steps.c.run_id == runs.c.id)
+_HAS_ENTRIES = _CLAIMS.add_columns(literal_column(HAS_STEPS_SQL))
+_RESULTS = select(runs.c.id, runs.c.state, runs.c.result).where(among(runs.c.id))
+_FINAL_ENTRIES = select(steps.c.run_id, steps.c.attempt, *_ENTRY_COLUMNS).where(
+    among(steps.c.run_id), steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING
+)
 _CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
 _LAST_WRITER = select(func.max(steps.c.attempt)).where(steps.c.run_id == runs.c.id).correlate(runs).scalar_subquery()
 _WAS_INTERRUPTED = exists().where(
@@ -78,9 +104,7 @@ _WAS_INTERRUPTED = exists().where(
     attempts.c.outcome.not_in([Outcome.FAILED.value, Outcome.SNOOZED.value, Outcome.SUSPENDED.value]),
     attempts.c.number >= _LAST_WRITER,
 )
-_STATUSES = select(runs.c.id, runs.c.cancel_requested_at.is_not(None), _CHANGED_AT, _WAS_INTERRUPTED).where(
-    among(runs.c.id)
-)
+_STATUSES = _CLAIMS.add_columns(runs.c.cancel_requested_at.is_not(None), _CHANGED_AT, _WAS_INTERRUPTED)
 _REGISTERED = select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_RESULT)
 _SUSPENDED = select(runs.c.id, runs.c.state, runs.c.attempt, runs.c.generation, runs.c.cancel_requested_at).where(
     among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES)
@@ -98,53 +122,58 @@ class JournalStore(Repository):
         self._user_transactions = user_transactions
 
     @reads
-    def load(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Snapshot]:
-        """Return the state from which each run resumes."""
-        ids = {"ids": list(run_ids)}
-        entries = self._read_entries(connection, _ENTRIES, ids)
-        statuses: dict[str, Sequence[Any]] = {row[0]: row[1:] for row in connection.execute(_STATUSES, ids)}
+    def load(self, connection: Connection, fences: Sequence[Fence]) -> Sequence[Snapshot | LeaseLost]:
+        """Return the state from which each attempt resumes."""
+        claimed = _latest_attempts(fences)
+        rows = read_claimed(connection, _ENTRIES, claimed)
+        entries = self._to_entries(connection, [row for row in rows if row.name is not None])
+        visible = {row[0]: claimed[row[0]] for row in rows}
+        statuses = {row[0]: row[2:] for row in read_claimed(connection, _STATUSES, visible)}
+        # A stale registration is harmless, because `SuspensionHook` checks the waits again.
         unchanged: dict[str, dict[str, list[str]]] = defaultdict(dict)
         if any(entry.state == PENDING and entry.kind == StepKind.WAIT for own in entries.values() for entry in own):
-            for row in connection.execute(_REGISTERED, ids):
+            for row in connection.execute(_REGISTERED, {"ids": list(visible)}):
                 if row.state == WAITING_FOR_RUN:
                     unchanged[row.run_id].setdefault(row.name, []).append(row.source)
-        return [Snapshot(entries[run_id], unchanged[run_id], *statuses.get(run_id, ())) for run_id in run_ids]
+        snapshots = {run_id: Snapshot(entries[run_id], unchanged[run_id], *statuses[run_id]) for run_id in statuses}
+        return [snapshots.get(fence.run_id) or _missing_claim(fence) for fence in fences]
 
     @reads
     def reload(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> Sequence[Entry]:
         """Return the outcome that each attempt has committed for an entry, or else the entry."""
         parameters = {"ids": [fence.run_id for fence, _ in items], "names": list({entry.name for _, entry in items})}
-        writers = _FINAL_ENTRIES.with_only_columns(*steps.c["run_id", "name", "attempt"])
-        written = set(map(tuple, connection.execute(writers, parameters)))
-        entries = self._read_entries(connection, _FINAL_ENTRIES, parameters) if written else {}
-        final = {(run_id, entry.name): entry for run_id, own in entries.items() for entry in own}
-        return [
-            final.get((fence.run_id, entry.name), entry)
-            if (fence.run_id, entry.name, fence.attempt) in written
-            else entry
-            for fence, entry in items
-        ]
+        wanted = {(fence.run_id, fence.attempt, entry.name) for fence, entry in items}
+        final: dict[tuple[str, int, str], Entry] = {}
+        # A standby may have the claim but not this commit, so confirm a missing entry on the primary.
+        for query in (_FINAL_ENTRIES, _FINAL_ENTRIES.with_for_update(skip_locked=True)):
+            rows = connection.execute(query, parameters).all() if wanted.difference(final) else []
+            writers = {(row.run_id, row.name): row.attempt for row in rows}
+            for run_id, entries in self._to_entries(connection, rows).items():
+                final |= {(run_id, writers[run_id, entry.name], entry.name): entry for entry in entries}
+        return [final.get((fence.run_id, fence.attempt, entry.name), entry) for fence, entry in items]
 
     @reads
-    def exist(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
-        """Return whether each run has a journal."""
-        journaled = find_journaled(connection, run_ids)
-        return [run_id in journaled for run_id in run_ids]
+    def exist(self, connection: Connection, fences: Sequence[Fence]) -> Sequence[bool | LeaseLost]:
+        """Return whether the run of each attempt has a journal."""
+        journaled = {row[0]: bool(row[2]) for row in read_claimed(connection, _HAS_ENTRIES, _latest_attempts(fences))}
+        return [journaled[fence.run_id] if fence.run_id in journaled else _missing_claim(fence) for fence in fences]
 
     @reads
     def recovery(self, connection: Connection, run_id: str) -> Recovery:
         """Return the ways in which an operator may recover a run."""
         return load_recovery(self._context, connection, run_id)
 
-    def _read_entries(
-        self, connection: Connection, query: Any, parameters: Mapping[str, Any]
-    ) -> Mapping[str, list[Entry]]:
-        """Return decrypted entries by run ID, with the results of awaited runs."""
+    def _to_entries(self, connection: Connection, rows: Sequence[Any]) -> Mapping[str, list[Entry]]:
+        """Return decrypted entries by run ID, with the results of awaited runs.
+
+        Each row starts with the run ID, and ends with `_ENTRY_COLUMNS`.
+        """
         cipher = self._context.cipher
         entries = defaultdict[str, list[Entry]](list)
         awaited: set[str] = set()
-        for run_id, *values in connection.execute(query, parameters).all():
-            entry = Entry._make(values)
+        for row in rows:
+            run_id = row[0]
+            entry = Entry._make(row[-len(_ENTRY_COLUMNS) :])
             if cipher.keys is not None:
                 plain: dict[str, Any] = {name: cipher.decrypt(run_id, getattr(entry, name)) for name in _ENCRYPTED}
                 entry = entry._replace(**plain)
@@ -154,8 +183,8 @@ class JournalStore(Repository):
         results: dict[str | None, str] = {}
         ids = sorted(awaited)
         for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-            of_runs = select(runs.c.id, runs.c.result).where(among(runs.c.id, ids[start : start + 5000]))
-            results |= {row["id"]: row["result"] or "null" for row in self._context.fetch_all(connection, of_runs)}
+            for run_id, _, result in read_fresh(connection, _RESULTS, ids[start : start + 5000], _has_succeeded):
+                results[run_id] = (result if cipher.keys is None else cipher.decrypt(run_id, result)) or "null"
         for own in entries.values() if results else ():
             own[:] = [entry._replace(result=results.get(entry.other_run, entry.result)) for entry in own]
         return entries
@@ -286,7 +315,7 @@ class JournalStore(Repository):
             adopt_messages(context, connection, keyed)
         # If this request is a repeat after a lost response, the wait must not receive a second message.
         names = {"ids": list(locked), "names": list({wait.entry.name for _, wait in owned})}
-        final: Mapping[str, list[Entry]] = self._read_entries(connection, _FINAL_ENTRIES, names) if owned else {}
+        final = self._to_entries(connection, connection.execute(_FINAL_ENTRIES, names).all() if owned else [])
         results: dict[tuple[Fence, str], Entry | Exception] = {}
         group = WaitGroup(context, connection, owned)
         changed: list[tuple[Fence, Entry]] = []
@@ -360,6 +389,18 @@ class JournalStore(Repository):
             record = _row_to_record(sanitize_row(steps, row)[0], sources[*key, False], sources[*key, True])
             records[row["run_id"]].append(record)
         return [records[run_id] for run_id in run_ids]
+
+
+def _latest_attempts(fences: Sequence[Fence]) -> dict[str, int]:
+    return dict(sorted((fence.run_id, fence.attempt) for fence in fences))
+
+
+def _missing_claim(fence: Fence) -> LeaseLost:
+    return LeaseLost(f"The store has no claim for attempt {fence.attempt} of run {fence.run_id}.")
+
+
+def _has_succeeded(run: Any) -> bool:
+    return bool(run.state == RunState.SUCCEEDED)
 
 
 def _version(item: tuple[Fence, Entry]) -> tuple[int, int]:

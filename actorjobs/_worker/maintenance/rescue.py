@@ -194,9 +194,12 @@ class Reconciler:
         if owner is None:
             return
         rows = {claim.run_id: claim for claim in await self._store.attempts.running(owner)}
+        # The absence of a row proves nothing, because a lagging standby may not have the claim yet.
+        missing = {run_id: attempt for run_id, attempt in before.items() & get_running().items() if run_id not in rows}
+        owned = await self._store.attempts.find_owned(owner, missing) if missing else set[str]()
         after = get_running()
-        for run_id, attempt in before.items():
-            if after.get(run_id) == attempt and run_id not in rows:
+        for run_id, attempt in missing.items():
+            if after.get(run_id) == attempt and run_id not in owned:
                 cancel_lost(run_id)
         now = self._clock.monotonic()
         orphaned = {

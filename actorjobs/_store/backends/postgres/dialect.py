@@ -503,7 +503,9 @@ class PostgresDialect(Dialect):
         self._settle = standby.mark_as_change(self._prepare(_SETTLE))
         self._save_steps = self._prepare(_SAVE_STEPS)
         self._save_progress = self._prepare(_SAVE_PROGRESS)
-        self._settle_unlocked = standby.mark_as_change(self._prepare(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED")))
+        self._settle_unlocked = standby.mark_as_change(
+            self._prepare(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED"))
+        )
         self._claim_poison_candidates = self._prepare(_CLAIM_POISON_CANDIDATES)
         self._backoffs: dict[str, float] = {}
         """The next backoff of each queue whose last claim hit the concurrency limit."""
