@@ -210,6 +210,8 @@ async def _check_server(store: Store) -> list[Finding]:
     is_healthy = max(info.connections / CONNECTION_WARNING_RATIO, sum(pool_sizes)) <= info.max_connections
     advice = "" if is_healthy else "Raise the server's max_connections, or run fewer workers with higher concurrency."
     findings = [Finding("connections", "ok" if is_healthy else "warning", message, advice)]
+    mode, failover, advice = info.replication
+    findings.append(Finding("replication", "warning" if advice else "ok", f"{mode}; {failover}", advice))
     if info.stale_sequences:
         names = ", ".join(info.stale_sequences)
         message = f"inserts fail because sequences lag behind their tables (typical after logical replication): {names}"

@@ -1,15 +1,15 @@
-"""Diagnostics that `actorjobs doctor` reports about a database file or server."""
+"""Diagnostics of a database file or server, for `actorjobs doctor` and the startup checks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from sqlalchemy import Connection
 
 from actorjobs._store.sql.database import Database
-from actorjobs.errors import StorePermissionDenied
+from actorjobs.errors import InvalidOption, StorePermissionDenied
 
 LOCKED_SECONDS: Final = 5
 """The minimum age of a transaction whose locks are reported."""
@@ -45,6 +45,38 @@ class OldTransaction:
     remedy: str
 
 
+class Replication(NamedTuple):
+    """A server's replication mode, the effect of a failover, and advice if the mode needs attention."""
+
+    mode: str
+    failover: str
+    advice: str = ""
+
+
+NO_LOSS: Final = "a failover to a node that confirms commits loses no acknowledged run"
+ASYNCHRONOUS_LOSS: Final = "a failover can lose acknowledged runs, repeat finished work, and reuse attempt numbers"
+NO_STANDBY: Final = Replication(
+    "no standby is visible", "losing the server's storage loses all runs since its last backup"
+)
+ON_STANDBY: Final = Replication(
+    "this server is a read-only standby", "writes fail until it is promoted", "Connect to the primary."
+)
+
+
+def reject_engine(name: str) -> NoReturn:
+    raise InvalidOption(
+        f"Expected a PostgreSQL, MariaDB, or MySQL server, got {name}, which is not supported. "
+        "Runs could start twice if its locks behave differently. Use a supported database for the store."
+    )
+
+
+def reject_splitting() -> NoReturn:
+    raise InvalidOption(
+        "Expected every query to reach the primary, but a proxy sends reads to a standby (read replica), "
+        "which may be stale. Connect to the primary, or turn off read/write splitting for actorjobs."
+    )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
     """The connection usage and long-running transactions of a database server.
@@ -57,6 +89,7 @@ class ServerInfo:
         connections: The number of open connections.
         old_transactions: The transactions that prevent the cleanup of dead rows.
         lock_holders: The transactions that hold locks that workers need.
+        replication: The replication mode.
     """
 
     name: str
@@ -64,6 +97,7 @@ class ServerInfo:
     connections: int
     old_transactions: Sequence[OldTransaction]
     lock_holders: Sequence[OldTransaction]
+    replication: Replication
     stale_sequences: Sequence[str] = ()
     """The sequences that would generate an ID that is already taken."""
     sequence_repair: str = ""
@@ -78,6 +112,7 @@ async def inspect_server(
     database: Database,
     read_connections: Callable[[Connection], tuple[str, int, int]],
     read_blockers: Callable[[Connection, int], Blockers],
+    read_replication: Callable[[Connection], Replication],
 ) -> ServerInfo:
     """Collect diagnostics from a database server.
 
@@ -87,6 +122,7 @@ async def inspect_server(
             count.
         read_blockers: Returns the blocking transactions, given the minimum age of a
             lock holder in seconds.
+        read_replication: Returns the replication mode.
     """
     name, limit, count = await database.read(read_connections)
     try:
@@ -102,4 +138,5 @@ async def inspect_server(
         connections=count,
         old_transactions=old_transactions,
         lock_holders=lock_holders,
+        replication=await database.read(read_replication),
     )

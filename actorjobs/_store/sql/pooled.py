@@ -114,6 +114,7 @@ class PooledDatabase:
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
         self._invalidated_at = 0.0
+        self._is_topology_checked = False
         self._slots = asyncio.Semaphore(baseline_connections(url))
         self._records = WeakSet[Any]()
         """The pool's connection records that have been connected at least once."""
@@ -300,9 +301,28 @@ class PooledDatabase:
         """Connect, converting any of the driver's many errors to `StoreUnavailable`."""
         self._set_credentials(dialect, record, arguments, options)
         try:
-            return dialect.connect(*arguments, **options)
+            with ExitStack() as on_error:
+                connection = dialect.connect(*arguments, **options)
+                on_error.callback(dialect.do_terminate, connection)
+                # Only startup is rejected. Later, the error would be blamed on whichever run needed a connection.
+                if not self._is_topology_checked:
+                    self._check_topology(connection)
+                    self._is_topology_checked = True
+                self._configure(connection)
+                on_error.pop_all()
+                return connection
+        except InvalidOption:
+            raise
         except Exception as error:
             raise unavailable_error(error, self) from error
+
+    def _check_topology(self, dbapi_connection: Any) -> None:
+        """Raise `InvalidOption` if the server, its cluster, or a proxy is unsupported."""
+        raise NotImplementedError
+
+    def _configure(self, dbapi_connection: Any) -> None:
+        """Apply the store's session settings to a new connection."""
+        raise NotImplementedError
 
     def _on_checkout(self, connection: Any, record: Any, _pooled: Any) -> None:
         """Discard a connection that the server closed or that predates an error.

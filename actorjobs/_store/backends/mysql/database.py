@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn, TypeVar
@@ -20,6 +20,7 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
+from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
 from actorjobs._store.backends.url_options import check_no_other_options, check_not_repeated, pop_connect_timeout
 from actorjobs._store.sql.credentials import CredentialSource
@@ -59,7 +60,7 @@ class MysqlDatabase(PooledDatabase):
     def __init__(self, url: URL, credentials: CredentialSource | None) -> None:
         driver_url, options, pool = _driver_settings(url)
         import_module("asyncmy")
-        session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS)}
+        session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS), "autocommit": True}
         # Transactions already end with a commit or rollback, so resetting a returned
         # connection would waste a round trip.
         engine = _create_engine(driver_url, options | session, pool | {"pool_reset_on_return": None})
@@ -68,7 +69,7 @@ class MysqlDatabase(PooledDatabase):
         # 2.0.43.
         for name in ("do_commit", "do_rollback"):
             setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
-        for_application = partial(_create_engine, driver_url, options, pool)
+        for_application = partial(_create_engine, driver_url, options, pool | {"isolation_level": "READ COMMITTED"})
         super().__init__(
             url,
             engine,
@@ -80,6 +81,13 @@ class MysqlDatabase(PooledDatabase):
 
     def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
         return {"ssl": pop_ssl_context(query)}
+
+    def _check_topology(self, dbapi_connection: Any) -> None:
+        check_topology(dbapi_connection)
+
+    def _configure(self, dbapi_connection: Any) -> None:
+        with closing(dbapi_connection.cursor()) as cursor:
+            cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
     def is_data_error(self, error: DBAPIError) -> bool:
         return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _DATA_ERROR_CODES
@@ -116,8 +124,8 @@ class MysqlDatabase(PooledDatabase):
         """Do nothing, because workers poll."""
 
 
-def _create_engine(driver_url: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engine:
-    engine = create_engine(driver_url, isolation_level="READ COMMITTED", connect_args=options, **pool)
+def _create_engine(driver_url: URL, options: dict[str, Any], engine_options: dict[str, Any]) -> Engine:
+    engine = create_engine(driver_url, connect_args=options, **engine_options)
     event.listen(engine, "connect", _on_connect)
     return engine
 

@@ -6,6 +6,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.backends.mysql.topology import read_replication
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInfo, inspect_server
 
@@ -25,7 +26,7 @@ ORDER BY trx_started
 
 
 async def read_server_info(database: Database) -> ServerInfo:
-    return await inspect_server(database, _read_connections, _read_blockers)
+    return await inspect_server(database, _read_connections, _read_blockers, read_replication)
 
 
 def _read_connections(connection: Connection) -> tuple[str, int, int]:

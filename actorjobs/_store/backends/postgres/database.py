@@ -30,6 +30,7 @@ from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_c
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
 from actorjobs._store.backends.postgres.tls import pop_tls_options
+from actorjobs._store.backends.postgres.topology import check_topology
 from actorjobs._store.backends.postgres.urls import FIXED_OPTIONS, OPTIONS, pop_socket_options
 from actorjobs._store.backends.url_options import (
     check_no_other_options,
@@ -197,35 +198,25 @@ def _decode_timestamp(micros: tuple[int]) -> datetime:
         return LATEST if micros[0] > 0 else EARLIEST
 
 
-async def _connect_and_configure(on_other_isolation: Callable[[], None], /, **options: Any) -> Any:
-    """Open a connection that prefers index scans and can decode any timestamp.
+async def _configure_session(connection: Any) -> bool:
+    """Make a connection prefer index scans and decode any timestamp.
 
     PostgreSQL caches a query plan until the table's statistics change. A plan made for
     an empty table would use a sequential scan, and keep using it after a hundred
     thousand runs have arrived. The settings are skipped behind a proxy, where they
     would affect other clients' sessions.
 
-    `on_other_isolation` is called if the session's default isolation level is still not
-    READ COMMITTED.
+    Returns:
+        Whether the session's default isolation level is now READ COMMITTED.
     """
-    connection = await connect(**options)
-    try:
-        connection.add_log_listener(standby.record_warning)
-        # Otherwise, one timestamp after the year 9999 would make a whole result
-        # unreadable.
-        await connection.set_type_codec(
-            "timestamptz", schema="pg_catalog", format="tuple", encoder=_encode_timestamp, decoder=_decode_timestamp
-        )
-        settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
-        if (
-            await connection.execute(f"{direct_connection_query(connection, settings)}; {_IF_READ_COMMITTED}")
-            != "SELECT 1"
-        ):
-            on_other_isolation()
-    except BaseException:
-        connection.terminate()
-        raise
-    return connection
+    connection.add_log_listener(standby.record_warning)
+    # Otherwise, one timestamp after the year 9999 would make a whole result unreadable.
+    await connection.set_type_codec(
+        "timestamptz", schema="pg_catalog", format="tuple", encoder=_encode_timestamp, decoder=_decode_timestamp
+    )
+    settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
+    status: str = await connection.execute(f"{direct_connection_query(connection, settings)}; {_IF_READ_COMMITTED}")
+    return status == "SELECT 1"
 
 
 class PostgresDatabase(PooledDatabase):
@@ -238,8 +229,7 @@ class PostgresDatabase(PooledDatabase):
         # Override the server's default, because each statement must see the latest
         # commits.
         level = "READ COMMITTED"
-        store_options = options | {"async_creator_fn": partial(_connect_and_configure, self._disable_autocommit)}
-        engine = create_engine(driver_url, isolation_level=level, connect_args=store_options, **pool)
+        engine = create_engine(driver_url, isolation_level=level, connect_args=options, **pool)
         super().__init__(
             url,
             engine,
@@ -266,6 +256,13 @@ class PostgresDatabase(PooledDatabase):
 
     def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
         return _pop_credential_files(query)
+
+    def _check_topology(self, dbapi_connection: Any) -> None:
+        await_only(check_topology(dbapi_connection.driver_connection))
+
+    def _configure(self, dbapi_connection: Any) -> None:
+        if not await_only(_configure_session(dbapi_connection.driver_connection)):
+            self._disable_autocommit()
 
     def _disable_autocommit(self) -> None:
         """Run every statement in a transaction with an explicit isolation level.

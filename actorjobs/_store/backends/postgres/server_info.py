@@ -9,6 +9,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.postgres.sequences import REPAIR_SQL, find_stale_sequences
+from actorjobs._store.backends.postgres.topology import read_replication
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInfo, inspect_server
 from actorjobs._store.sql.pooled import baseline_connections
@@ -80,7 +81,7 @@ def busy_connections(url: URL) -> int:
 
 
 async def read_server_info(database: Database) -> ServerInfo:
-    info = await inspect_server(database, _read_connections, _read_blockers)
+    info = await inspect_server(database, _read_connections, _read_blockers, read_replication)
     try:
         stale = await database.read(find_stale_sequences)
     except StorePermissionDenied:  # This user cannot read one of the tables.
