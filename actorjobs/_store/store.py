@@ -42,7 +42,7 @@ from actorjobs._store.search.statistics import Statistics
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, OnError
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
-from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema, read_identity
+from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.versions.registration import JobStore
 from actorjobs._store.versions.results import ResultVersionHook
@@ -214,7 +214,6 @@ class Store:
         """
         if not self._is_open:
             await self.check_schema(migrate=self._context.dialect.auto_migrate if migrate is None else migrate)
-            self._context.identity = await self._database.read(read_identity)
             self._is_open = True
 
     async def close(self) -> None:
@@ -239,7 +238,7 @@ class Store:
         Raises:
             SchemaOutdated: The schema is incompatible with this package version.
         """
-        await check_schema(self._database, self._context.dialect, migrate=migrate)
+        self._context.identity = await check_schema(self._database, self._context.dialect, migrate=migrate)
 
     async def missing_indexes(self) -> list[str]:
         """Return the names of the indexes that an interrupted upgrade has yet to build."""

@@ -15,10 +15,9 @@ from sqlalchemy import Connection, make_url, select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from actorjobs._store import Store
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.schema.tables import metadata
-from actorjobs._store.sql.migrate import upgrade
+from actorjobs._store.sql.migrate import read_identity, upgrade
 from tests.simulation.determinism import run_deterministically
 from tests.store.databases import admin_engine
 
@@ -74,7 +73,9 @@ class Sqlite:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sqlite, "_create_engine", lambda *_, **__: self._engine)
             patch.setattr(sqlite.SqliteDatabase, "close", _skip)
-            patch.setattr(Store, "check_schema", _skip)
+            patch.setattr(
+                "actorjobs._store.store.check_schema", lambda database, *_, **__: database.read(read_identity)
+            )
             return run_deterministically(main)
 
     @asynccontextmanager

@@ -25,27 +25,45 @@ class _ActualColumn(NamedTuple):
     has_default: bool
 
 
-def find_incompatibilities(connection: Connection) -> list[str]:
+class Catalog(NamedTuple):
+    """The columns of each actorjobs table, and the names of the unique indexes."""
+
+    tables: dict[str, dict[str, _ActualColumn]]
+    indexes: set[str]
+    dialect: Dialect
+
+
+def read_catalog(connection: Connection) -> Catalog:
+    adapter = ADAPTERS[connection.dialect.name]
+    indexes = f"SELECT NULL, i.*, NULL, NULL, NULL FROM ({adapter.indexes_query}) i"
+    catalog = Catalog({}, set(), connection.dialect)
+    for table, name, type_, is_nullable, has_default in connection.execute(
+        text(f"{adapter.columns_query} UNION ALL {indexes}")
+    ):
+        if table is None:
+            catalog.indexes.add(name)
+        else:
+            column = _ActualColumn(type_.lower(), bool(is_nullable), bool(has_default))
+            catalog.tables.setdefault(table, {})[name] = column
+    return catalog
+
+
+def find_incompatibilities(catalog: Catalog) -> list[str]:
     """Describe each difference that would break this release.
 
     Additional tables, additional optional columns and wider types are compatible,
     because old workers keep running during an upgrade.
     """
-    tables: dict[str, dict[str, _ActualColumn]] = {}
-    query = text(ADAPTERS[connection.dialect.name].columns_query)
-    for table, column, type_, is_nullable, has_default in connection.execute(query):
-        tables.setdefault(table, {})[column] = _ActualColumn(type_.lower(), bool(is_nullable), bool(has_default))
     differences = [
         difference
         for name, expected in metadata.tables.items()
-        for difference in _compare_table(expected, tables.get(name, {}), connection.dialect)
+        for difference in _compare_table(expected, catalog.tables.get(name, {}), catalog.dialect)
     ]
-    return differences or _find_missing_indexes(connection)
+    return differences or _find_missing_indexes(catalog.indexes)
 
 
-def _find_missing_indexes(connection: Connection) -> list[str]:
+def _find_missing_indexes(present: set[str]) -> list[str]:
     """Report missing unique indexes, without which duplicates are silently accepted."""
-    present = set(connection.execute(text(ADAPTERS[connection.dialect.name].indexes_query)).scalars())
     required = {str(index.name) for table in metadata.tables.values() for index in table.indexes if index.unique}
     return [f"unique index {name} is missing" for name in sorted(required - present)]
 

@@ -14,6 +14,8 @@ from importlib import import_module
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Connection, Engine, create_engine, event
+from sqlalchemy.dialects import registry
+from sqlalchemy.dialects.mysql.asyncmy import MySQLDialect_asyncmy
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityError
 
@@ -44,12 +46,39 @@ Most other data errors have their own exception class.
 """
 
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
-_STORE_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
+_STORE_SESSION = _SESSION + ", NAMES utf8mb4 /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
 """The session settings for the store's own connections.
 
 The first executable comment applies to MariaDB. The second applies to MySQL, whose
 timeout covers all idle connections rather than only idle transactions.
 """
+
+
+class _StoreDialect(MySQLDialect_asyncmy):
+    """SQLAlchemy's dialect without the round trips that the store does not need."""
+
+    supports_statement_cache = True
+
+    def on_connect(self) -> Any:
+        return None  # `_STORE_SESSION` sets the character set.
+
+    def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
+        return "READ COMMITTED"
+
+    def _get_default_schema_name(self, connection: Connection) -> Any:
+        return connection.engine.url.database
+
+    # These two are equivalent to `skip_autocommit_rollback`, which requires SQLAlchemy 2.0.43.
+    def do_commit(self, dbapi_connection: Any) -> None:
+        if not _is_autocommit(dbapi_connection):
+            dbapi_connection.commit()
+
+    def do_rollback(self, dbapi_connection: Any) -> None:
+        if not _is_autocommit(dbapi_connection):
+            dbapi_connection.rollback()
+
+
+registry.register("mysql.actorjobs", __name__, _StoreDialect.__name__)
 
 
 class MysqlDatabase(PooledDatabase):
@@ -60,15 +89,12 @@ class MysqlDatabase(PooledDatabase):
     def __init__(self, url: URL, credentials: CredentialSource | None) -> None:
         driver_url, options, pool = _driver_settings(url)
         import_module("asyncmy")
+        store_url = driver_url.set(drivername="mysql+actorjobs")
         session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS), "autocommit": True}
         # Transactions already end with a commit or rollback, so resetting a returned
         # connection would waste a round trip.
-        engine = _create_engine(driver_url, options | session, pool | {"pool_reset_on_return": None})
+        engine = _create_engine(store_url, options | session, pool | {"pool_reset_on_return": None})
         event.listen(engine, "checkout", _check_idle)
-        # This is equivalent to `skip_autocommit_rollback`, which requires SQLAlchemy
-        # 2.0.43.
-        for name in ("do_commit", "do_rollback"):
-            setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
         for_application = partial(_create_engine, driver_url, options, pool | {"isolation_level": "READ COMMITTED"})
         super().__init__(
             url,
@@ -144,11 +170,6 @@ def _check_idle(_connection: Any, record: Any, _pooled: Any) -> None:
 
 def _is_autocommit(pooled: Any) -> bool:
     return bool(pooled.driver_connection.get_autocommit())
-
-
-def _end_transaction(end: Callable[[Any], None], pooled: Any) -> None:
-    if not _is_autocommit(pooled):
-        end(pooled)
 
 
 def _reject_cleartext(_connection: object) -> NoReturn:

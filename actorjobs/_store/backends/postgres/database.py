@@ -20,6 +20,8 @@ from typing import Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, TextClause, create_engine, event, text
+from sqlalchemy.dialects import registry
+from sqlalchemy.dialects.postgresql.asyncpg import PGDialect_asyncpg
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
@@ -219,6 +221,32 @@ async def _configure_session(connection: Any) -> bool:
     return status == "SELECT 1"
 
 
+class _StoreDialect(PGDialect_asyncpg):
+    """SQLAlchemy's dialect without its startup queries, which take ten round trips.
+
+    The server reports the values that the store needs when a session starts.
+    """
+
+    supports_statement_cache = True
+
+    def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
+        return "READ COMMITTED"
+
+    def _get_default_schema_name(self, connection: Any) -> Any:
+        return None  # Tables are found through the search path.
+
+    def _get_server_version_info(self, connection: Any) -> Any:
+        version = connection.connection.driver_connection.get_server_version()
+        return version.major, version.micro
+
+    def _set_backslash_escapes(self, connection: Any) -> None:
+        settings = connection.connection.driver_connection.get_settings()
+        self._backslash_escapes = getattr(settings, "standard_conforming_strings", "on") == "off"
+
+
+registry.register("postgresql.actorjobs", __name__, _StoreDialect.__name__)
+
+
 class PostgresDatabase(PooledDatabase):
     """A pool of connections to one PostgreSQL database."""
 
@@ -229,7 +257,8 @@ class PostgresDatabase(PooledDatabase):
         # Override the server's default, because each statement must see the latest
         # commits.
         level = "READ COMMITTED"
-        engine = create_engine(driver_url, isolation_level=level, connect_args=options, **pool)
+        store_url = driver_url.set(drivername="postgresql+actorjobs")
+        engine = create_engine(store_url, isolation_level=level, connect_args=options, **pool)
         super().__init__(
             url,
             engine,
@@ -244,7 +273,7 @@ class PostgresDatabase(PooledDatabase):
         self._reading = autocommit_engine if self._has_prepared else engine
         self._listening = engine
         if listen is not None:
-            self._listening = create_engine(driver_url, poolclass=NullPool, connect_args=options | listen)
+            self._listening = create_engine(store_url, poolclass=NullPool, connect_args=options | listen)
             event.listen(self._listening, "do_connect", self._connect)
         self._notifying: asyncio.Task[None] | None = None
         self._pending: dict[str, float] = {}
