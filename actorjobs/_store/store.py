@@ -254,6 +254,10 @@ class Store:
         """Return the current time on the clock that the store uses for runs."""
         return await self._database.read(self._context.now)
 
+    async def check_commit(self) -> None:
+        """Commit a transaction without changes, which waits for any synchronous standby."""
+        await self._database.write(self._context.now)
+
     def rotator(self, *, decrypt: bool, dry_run: bool) -> Rotator:
         """Create the rotator for `Runtime.rotate_keys`.
 

@@ -93,9 +93,9 @@ class JobRecorder:
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
-                # Application code often fails because the database is down. This call
-                # then raises, and the message waits instead of being rejected.
-                await self._store.now()
+                # Application code often fails because the database is down, and a commit times out
+                # without its standby. This call then raises, and the message waits instead of being rejected.
+                await self._store.check_commit()
                 if number == MAX_TRIES:
                     raise
                 await self._clock.sleep(RETRY_DELAY)
