@@ -655,6 +655,8 @@ class Journal:
         """Await the backend. If the call fails, end the attempt without telling the handler."""
         try:
             response = await request
+        except LeaseLost:
+            response = None
         except Exception as error:
             self.gate.abort(error)
         if not response:
