@@ -73,6 +73,7 @@ from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, r
 from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
+from actorjobs._store.sql.diagnostics import UnsupportedTopology
 from actorjobs._store.store import StoreHandle
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
@@ -484,9 +485,11 @@ class Runtime(DispatchMixin, Dispatcher):
             await asyncio.sleep(RECONNECT_SECONDS)
             try:
                 await open_runtime()
-            except ActorJobsError as error:  # This includes `SchemaOutdated`, because a migration may be under way.
-                self._record_open_error(error)
-            except Exception:
+            except Exception as error:
+                # `SchemaOutdated` is retried too, because a migration may be under way.
+                if isinstance(error, ActorJobsError) and not isinstance(error, UnsupportedTopology):
+                    self._record_open_error(error)
+                    continue
                 self._open_error = None
                 logger.exception("Failed to open the runtime. Restart the application.")
                 return

@@ -63,15 +63,19 @@ ON_STANDBY: Final = Replication(
 )
 
 
+class UnsupportedTopology(InvalidOption):
+    """The database engine, its cluster, or a proxy would break the store's guarantees."""
+
+
 def reject_engine(name: str) -> NoReturn:
-    raise InvalidOption(
+    raise UnsupportedTopology(
         f"Expected a PostgreSQL, MariaDB, or MySQL server, got {name}, which is not supported. "
         "Runs could start twice if its locks behave differently. Use a supported database for the store."
     )
 
 
 def reject_splitting() -> NoReturn:
-    raise InvalidOption(
+    raise UnsupportedTopology(
         "Expected every query to reach the primary, but a proxy sends reads to a standby (read replica), "
         "which may be stale. Connect to the primary, or turn off read/write splitting for actorjobs."
     )

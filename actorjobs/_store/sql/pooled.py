@@ -306,7 +306,7 @@ class PooledDatabase:
                 on_error.callback(dialect.do_terminate, connection)
                 # Only startup is rejected. Later, the error would be blamed on whichever run needed a connection.
                 if not self._is_topology_checked:
-                    self._check_topology(connection)
+                    self._check_topology(connection, lambda: dialect.connect(*arguments, **options))
                     self._is_topology_checked = True
                 self._configure(connection)
                 on_error.pop_all()
@@ -316,7 +316,7 @@ class PooledDatabase:
         except Exception as error:
             raise unavailable_error(error, self) from error
 
-    def _check_topology(self, dbapi_connection: Any) -> None:
+    def _check_topology(self, dbapi_connection: Any, connect: Callable[[], Any]) -> None:
         """Raise `InvalidOption` if the server, its cluster, or a proxy is unsupported."""
         raise NotImplementedError
 

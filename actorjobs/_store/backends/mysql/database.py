@@ -108,7 +108,7 @@ class MysqlDatabase(PooledDatabase):
     def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
         return {"ssl": pop_ssl_context(query)}
 
-    def _check_topology(self, dbapi_connection: Any) -> None:
+    def _check_topology(self, dbapi_connection: Any, connect: Callable[[], Any]) -> None:
         check_topology(dbapi_connection)
 
     def _configure(self, dbapi_connection: Any) -> None:

@@ -15,10 +15,10 @@ from actorjobs._store.sql.diagnostics import (
     NO_STANDBY,
     ON_STANDBY,
     Replication,
+    UnsupportedTopology,
     reject_engine,
     reject_splitting,
 )
-from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.runtime")
 
@@ -55,7 +55,7 @@ def check_topology(dbapi_connection: Any) -> None:
             reject_engine(name)
     settings: dict[str, str] = dict(fetch(_SETTINGS))
     if _is_in_group(settings) and settings["group_replication_single_primary_mode"] == "OFF":
-        raise InvalidOption(
+        raise UnsupportedTopology(
             "Expected one write node, got Group Replication in multi-primary mode, which does not replicate locks. "
             "Run SELECT group_replication_switch_to_single_primary_mode(), and connect to the primary."
         )

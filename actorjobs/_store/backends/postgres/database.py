@@ -286,8 +286,8 @@ class PostgresDatabase(PooledDatabase):
     def _load_credential_files(self, query: dict[str, Any]) -> dict[str, Any]:
         return _pop_credential_files(query)
 
-    def _check_topology(self, dbapi_connection: Any) -> None:
-        await_only(check_topology(dbapi_connection.driver_connection))
+    def _check_topology(self, dbapi_connection: Any, connect: Callable[[], Any]) -> None:
+        check_topology(dbapi_connection, connect)
 
     def _configure(self, dbapi_connection: Any) -> None:
         if not await_only(_configure_session(dbapi_connection.driver_connection)):

@@ -5,11 +5,13 @@ The usual check is one query without a result, which asyncpg does not prepare fi
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from importlib import import_module
 from typing import Any
 
 from sqlalchemy import Connection, text
+from sqlalchemy.util import await_only
 
 from actorjobs._store.sql.diagnostics import (
     ASYNCHRONOUS_LOSS,
@@ -25,9 +27,11 @@ _UNSUPPORTED = {"CockroachDB": "version() ~ 'CockroachDB'", "YugabyteDB": "versi
 # A proxy routes these two conditions like any read, because they use no catalog and no volatile function.
 _READS_STANDBY = "current_setting('in_hot_standby', true) = 'on'"
 _HAS_STANDBY = "EXISTS (SELECT FROM pg_stat_get_wal_senders())"
-_IF_WRITES_PRIMARY = "DO $$ BEGIN END $$; SELECT WHERE NOT pg_is_in_recovery()"
-_READ_SAMPLES = 5
-_PGPOOL_STATUS = "SHOW pool_status /* actorjobs checks for Pgpool-II, and expects this to fail without it */"
+_WRITE = "DO $$ BEGIN END $$"
+_PGPOOL_VERSION = "SHOW pool_version /* actorjobs checks for Pgpool-II, and expects this to fail without it */"
+_SAMPLED_STATEMENTS = 5
+_SAMPLED_SESSIONS = 20
+"""The sample size that misses a standby with half of the weight once in a million tries."""
 
 # An unprivileged user sees each WAL sender, but not its state. Logical slots usually serve change data capture.
 _REPLICATION = text("""
@@ -40,47 +44,45 @@ SELECT pg_is_in_recovery() AS is_standby, current_setting('synchronous_standby_n
 """)
 
 
-async def check_topology(connection: Any) -> None:
-    """Check the server behind an asyncpg connection.
+def check_topology(connection: Any, connect: Callable[[], Any]) -> None:
+    """Check the server behind a DBAPI connection. `connect` opens another connection.
 
     A direct connection to a standby passes, because the standby may be promoted.
 
     Raises:
         InvalidOption: The server is not PostgreSQL, or a proxy sends reads to a standby.
     """
-    address: Any = connection._transport.get_extra_info("sockname")
+    address: Any = connection.driver_connection._transport.get_extra_info("sockname")
     is_proxied = "true" if isinstance(address, str | bytes) else f"inet_client_port() IS DISTINCT FROM {address[1]}"
     suspicions = [*_UNSUPPORTED.values(), _READS_STANDBY, f"({is_proxied} AND {_HAS_STANDBY})"]
     server_error = import_module("asyncpg").PostgresError
     with suppress(server_error):  # Another engine may lack these functions.
-        if not await _is_true(connection, " OR ".join(suspicions)):
+        if not _is_true(connection, " OR ".join(suspicions)):
             return
     for name, condition in _UNSUPPORTED.items():
-        if await _is_true(connection, condition):
+        if _is_true(connection, condition):
             reject_engine(name)
     # Check the writes first, or a promotion between the two checks would look like splitting.
-    if await connection.execute(_IF_WRITES_PRIMARY) == "SELECT 1":
-        for _ in range(_READ_SAMPLES):
-            if await _is_true(connection, _READS_STANDBY):
-                reject_splitting()
-        with suppress(server_error):
-            if await _is_pgpool_balancing(connection):
-                reject_splitting()
+    if _execute(connection, f"{_WRITE}; SELECT WHERE pg_is_in_recovery()") == "SELECT 1":
+        return
+    if any(_is_true(connection, _READS_STANDBY) for _ in range(_SAMPLED_STATEMENTS)):
+        reject_splitting()
+    # Pgpool-II picks a node per session. It reports its settings only in a protocol that asyncpg cannot read.
+    with suppress(server_error, TimeoutError):  # This is another proxy, or it has no free session.
+        _execute(connection, _PGPOOL_VERSION)
+        for _ in range(_SAMPLED_SESSIONS):
+            with closing(connect()) as sample:
+                if _is_true(sample, _READS_STANDBY):
+                    reject_splitting()
 
 
-async def _is_true(connection: Any, condition: str) -> bool:
-    return bool(await connection.execute(f"SELECT WHERE {condition}") == "SELECT 1")
+def _is_true(connection: Any, condition: str) -> bool:
+    return _execute(connection, f"SELECT WHERE {condition}") == "SELECT 1"
 
 
-async def _is_pgpool_balancing(connection: Any) -> bool:
-    """Read Pgpool-II's settings, because it may have picked the primary for this session by chance."""
-    settings = {row[0]: row[1] for row in await connection.fetch(_PGPOOL_STATUS)}
-    # Only sampling can show whether a routing rule applies to this session.
-    rules = ("redirect_preference_list", "primary_routing_query_pattern_list")
-    if settings.get("load_balance_mode") == "0" or any(settings[name] for name in settings if name.endswith(rules)):
-        return False
-    nodes = await connection.fetch("SHOW pool_nodes")
-    return any(node["role"] == "standby" and float(node["lb_weight"]) > 0 for node in nodes)
+def _execute(connection: Any, sql: str) -> str:
+    status: str = await_only(connection.driver_connection.execute(sql))
+    return status
 
 
 def read_replication(connection: Connection) -> Replication:
