@@ -26,6 +26,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import actorjobs as aj
+from tests.replication.support import NO_CLUSTERS, has_cluster_programs
 from tests.support.seaweedfs import NO_SEAWEEDFS, find_seaweedfs
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -68,6 +69,7 @@ ALWAYS_LONG = {
     "cluster",
     "ctl",
     "postgres_programs",
+    "private_servers",
     "prometheus_programs",
     "pgbouncer_command",
     "seaweedfs_program",
@@ -244,6 +246,8 @@ def _find_missing_servers() -> dict[str, str]:
         missing["prometheus_programs"] = NO_PROMETHEUS
     if find_seaweedfs() is None:
         missing["seaweedfs_program"] = NO_SEAWEEDFS
+    if not has_cluster_programs():
+        missing["private_servers"] = NO_CLUSTERS
     if not PGBOUNCER.exists():
         missing["pgbouncer_command"] = NO_PGBOUNCER
     if not VICTORIAMETRICS.exists():

@@ -28,7 +28,8 @@ class PostgresServer:
     With `primary`, the server is a standby that uses the replication slot `standby`.
     """
 
-    def __init__(self, bin_directory: Path, *, primary: PostgresServer | None = None) -> None:
+    def __init__(self, bin_directory: Path, *, primary: PostgresServer | None = None, settings: str = "") -> None:
+        self._settings = settings
         self._primary = primary
         self._bin_directory = bin_directory
         self._port = free_port()
@@ -54,7 +55,9 @@ class PostgresServer:
         await asyncio.to_thread(shutil.rmtree, self._directory)
 
     async def start(self) -> None:
-        await self._control("start", "-o", f"-p {self._port} {SETTINGS}", "-l", str(self._directory / "log"))
+        await self._control(
+            "start", "-o", f"-p {self._port} {SETTINGS} {self._settings}", "-l", str(self._directory / "log")
+        )
 
     async def stop(self, mode: str) -> None:
         """Stop the server. The mode `fast` is a clean shutdown, and `immediate` is a crash."""

@@ -1,0 +1,16 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.replication.support import NO_CLUSTERS, Servers, has_cluster_programs
+from tests.system.conftest import postgres_programs as postgres_programs
+
+
+@pytest.fixture
+def private_servers() -> Iterator[Servers]:
+    if not has_cluster_programs():
+        pytest.fail(NO_CLUSTERS)
+    with Servers() as servers:
+        yield servers
