@@ -124,6 +124,7 @@ nav:
       - Production:
           - docs/production/workers.md
           - docs/production/databases.md
+          - docs/production/high-availability.md
           - docs/production/rabbitmq.md
           - docs/production/credentials.md
           - docs/production/deploys.md

@@ -48,7 +48,7 @@ class Servers(ExitStack):
         """Start a process, and wait until it logs `ready`, or else until it succeeds."""
         log = self.directory / f"{os.urandom(4).hex()}.log"
         with log.open("wb") as output:
-            process = subprocess.Popen(
+            process = subprocess.Popen(  # noqa: ASYNC220
                 [*wrapper, *self._as_owner, *map(str, command)],
                 cwd=self.directory,
                 env={"PATH": f"{self.directory}:{PATH}", "HOME": str(self.directory)},
