@@ -818,7 +818,8 @@ async def test_plans_made_on_empty_tables_use_indexes(store: Store, admin: Async
     statements: set[str] = set()
 
     def record(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        statements.add(statement)
+        if not statement.startswith("DO "):
+            statements.add(statement)
 
     await _vacuum(admin)
     event.listen(database._engine, "before_cursor_execute", record)

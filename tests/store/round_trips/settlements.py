@@ -65,8 +65,8 @@ async def write_journals_and_continue_as_new(trial: Trial) -> None:
         assert all(await journal.save(entries))
         await journal.set_roles([(claim.fence, {"charge": "handled"}) for claim in claims])
         assert {entry.role for entry in await journal.reload(entries)} == {"handled"}
-        ids = await finish(trial, claims, Outcome.SUSPENDED, suspension=Suspension(payload="{}"))
-    assert not any(await journal.exist(ids))
+        await finish(trial, claims, Outcome.SUSPENDED, suspension=Suspension(payload="{}"))
+    assert not any(await journal.exist([claim.fence for claim in claims]))
 
 
 async def _wait(trial: Trial, claims: list[Claim], awaited: dict[str, str], *, is_new: bool) -> list[Entry]:
