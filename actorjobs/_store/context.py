@@ -8,6 +8,7 @@ from functools import cache, cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import (
+    Column,
     ColumnElement,
     Connection,
     Executable,
@@ -312,23 +313,29 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
     connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=None))
 
 
-def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
+RUN_DETAILS = (
+    *(dependencies.c.dependent_id, steps.c.run_id, waits.c.run_id, messages.c.recipient_id),
+    *(attempts.c.run_id, events.c.run_id, streams.c.run_id),
+)
+"""The columns through which the rows of other tables belong to a run."""
+
+
+def delete_runs(connection: Connection, ids: Sequence[str], details: tuple[Column[str], ...] = RUN_DETAILS) -> None:
     """Delete runs with their dependencies, journals, messages, streams, attempts and events.
 
-    Every deletion of a run must go through this function.
+    Every deletion of a run must go through this function. `details` can omit the tables
+    that have no rows for these runs.
     """
     for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-        for statement in _build_deletes(combine=ADAPTERS[connection.dialect.name].binds_arrays):
+        for statement in _build_deletes(details, combine=ADAPTERS[connection.dialect.name].binds_arrays):
             connection.execute(statement, {"ids": list(ids[start : start + 5000])})
 
 
 @cache
-def _build_deletes(*, combine: bool) -> Sequence[Executable]:
+def _build_deletes(details: tuple[Column[str], ...], *, combine: bool) -> Sequence[Executable]:
     """Build the statements for `delete_runs`. PostgreSQL can combine them, so the IDs are sent once."""
-    own = (steps.c.run_id, waits.c.run_id, messages.c.recipient_id, attempts.c.run_id, events.c.run_id)
-    columns = (dependencies.c.dependent_id, *own, streams.c.run_id, runs.c.id)
-    *details, last = (delete(column.table).where(among(column)) for column in columns)
-    return [last.add_cte(*(statement.cte() for statement in details))] if combine else [*details, last]
+    *others, last = (delete(column.table).where(among(column)) for column in (*details, runs.c.id))
+    return [last.add_cte(*(statement.cte() for statement in others))] if combine else [*others, last]
 
 
 def sanitize_text(text: str | None) -> str | None:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cache, partial
+from itertools import compress
 from typing import Any, TypeAlias
 
 from sqlalchemy import Column, ColumnElement, Connection, Select, delete, exists, func, or_, select, union_all, update
@@ -20,7 +21,7 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchState, RunState
 from actorjobs._store.admin.audit import AUDIT_RETENTION
 from actorjobs._store.admin.bulk_operations import OPERATION_RETENTION
-from actorjobs._store.context import StoreContext, delete_runs
+from actorjobs._store.context import RUN_DETAILS, StoreContext, delete_runs
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import PurgeResult
@@ -43,9 +44,8 @@ MAX_BATCHES = 500
 WINDOW_FACTOR = 5
 """The number of rows that a statement may examine, per row that it may delete."""
 DETAIL_FACTOR = 20
-"""The number of rows that a transaction may delete from each of `_DETAILS`, per run that it may delete."""
+"""The number of rows that a transaction may delete from each of `RUN_DETAILS`, per run of its limit."""
 
-_DETAILS = (tables.steps.c.run_id, tables.streams.c.run_id, tables.attempts.c.run_id)
 _BATCH_STATES = {RunState.SUCCEEDED: BatchState.SUCCEEDED, RunState.DEAD_LETTERED: BatchState.FAILED}
 """The batch state that shares the retention period of each run state."""
 
@@ -240,11 +240,15 @@ class Purger:
 
     def _delete_runs(self, connection: Connection, run_ids: Sequence[str]) -> int:
         """Delete runs and return their number. Long journals and streams reduce it, but not to zero."""
-        if len(run_ids) > 1:
-            overflows = connection.scalars(_select_overflows(DETAIL_FACTOR * self._limit), {"ids": list(run_ids)})
-            if last := min(overflows, default=None):
+        if not run_ids:
+            return 0
+        # Most tables have no rows in this range of IDs, and binding the IDs for each one would triple the cost.
+        probes = (_is_found(select(column).where(column.between(min(run_ids), max(run_ids)))) for column in RUN_DETAILS)
+        if details := tuple(compress(RUN_DETAILS, connection.execute(select(*probes)).one())):
+            overflows = (select(_select_nth(column, DETAIL_FACTOR * self._limit).subquery()) for column in details)
+            if last := min(connection.scalars(union_all(*overflows), {"ids": list(run_ids)}), default=None):
                 run_ids = [run_id for run_id in run_ids if run_id <= last]
-        delete_runs(connection, run_ids)
+        delete_runs(connection, run_ids, details)
         return len(run_ids)
 
     async def _find_own_cohorts(self) -> AsyncIterator[_Cohort]:
@@ -358,9 +362,3 @@ def _has_just_released(parent_id: ColumnElement[str], now: datetime) -> ColumnEl
 def _select_nth(column: Column[str], position: int) -> Select[Any]:
     """Select the value at a position in an index, among the rows for the parameter `ids`."""
     return select(column).where(among(column)).order_by(column).offset(position).limit(1)
-
-
-@cache
-def _select_overflows(limit: int) -> Any:
-    """Select the run at which each of `_DETAILS` exceeds `limit` rows."""
-    return union_all(*(select(_select_nth(column, limit).subquery()) for column in _DETAILS))

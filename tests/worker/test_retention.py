@@ -21,7 +21,7 @@ KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
 
 
 async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "PURGE_LIMIT", 2)
+    monkeypatch.setattr(retention, "ONE_WRITER_PURGE_LIMIT", 2)
     clock = VirtualClock()
     store = await open_store(f"sqlite:///{tmp_path}/jobs.db", namespace="default", clock=clock)
     await store.open()

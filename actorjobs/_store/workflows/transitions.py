@@ -217,7 +217,7 @@ def _replaced_error(run_id: str, successor_id: str) -> DuplicateRun:
 
 
 def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> None:
-    connection.execute(update(runs).where(runs.c.id.in_([row["id"] for row in rows])).values(**values))
+    connection.execute(update(runs).where(among(runs.c.id, [row["id"] for row in rows])).values(**values))
 
 
 def _reacquire_unique_keys(

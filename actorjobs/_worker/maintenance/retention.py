@@ -14,6 +14,8 @@ EXPIRE_LIMIT = 500
 RETENTION_INTERVAL = 60.0
 VIRTUAL_RETENTION_INTERVAL = 300.0
 PURGE_LIMIT = 2000
+ONE_WRITER_PURGE_LIMIT = 500
+"""The limit for a database on which a purge blocks all other writes."""
 
 
 def expiry_task(services: Services) -> MaintenanceTask:
@@ -45,7 +47,8 @@ async def expire(services: Services) -> bool:
 
 async def _purge(services: Services, retention: Mapping[RunState, float | None]) -> bool:
     started_at = services.clock.monotonic()
-    purged = await services.store.retention.purge(retention, PURGE_LIMIT)
+    limit = ONE_WRITER_PURGE_LIMIT if services.store.has_one_writer else PURGE_LIMIT
+    purged = await services.store.retention.purge(retention, limit)
     # On a server, a purge blocks no other transaction, and pausing it would save no work.
     if purged.has_more and services.store.has_one_writer:
         await throttle(services.clock, started_at, share=1 / 2)
