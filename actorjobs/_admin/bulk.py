@@ -41,7 +41,8 @@ They share the event loop with the operation. See `benchmarks/scale/bulk.py`.
 
 ItemResult: TypeAlias = Exception | bool
 """The result for one run: `True` if changed, `False` if skipped, or the error."""
-BulkAction: TypeAlias = Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]
+BulkAction: TypeAlias = Callable[[Sequence[str]], Awaitable[Sequence[ItemResult]]]
+"""A function that changes the runs with these IDs, and returns a result for each."""
 OnProgress: TypeAlias = Callable[[int, int], object]
 """A progress callback, called with the number of processed runs and the total."""
 
@@ -171,10 +172,10 @@ class _Tally:
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     to_revisit: list[str] = field(default_factory=list[str])
 
-    def count(self, run: Run, result: ItemResult) -> None:
+    def count(self, run_id: str, result: ItemResult) -> None:
         if isinstance(result, Exception):
             if len(self.failed) < MAX_REPORTED_FAILURES:
-                self.failed.append((run.id, str(result)))
+                self.failed.append((run_id, str(result)))
         elif result:
             self.done += 1
         else:
@@ -229,6 +230,16 @@ class Bulk:
             }
             await self._audit.record_done(f"{action} finished", target, **details)
 
+    def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:
+        """Adapt an action that needs the runs themselves. Fetching them costs as much as most changes."""
+
+        async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
+            group = await self._fetch(plan, run_ids)
+            results = dict(zip(group, await function(list(group.values())), strict=True))
+            return [results.get(run_id, False) for run_id in run_ids]
+
+        return apply
+
     async def _run(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> BulkResult:
         where = plan.where
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None, omit_large=True)
@@ -254,7 +265,7 @@ class Bulk:
         started = self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
 
-        async def process(group: Sequence[Run], function: BulkAction) -> None:
+        async def process(group: Sequence[str], function: BulkAction) -> None:
             tally.matched += len(group)
             await self._process_group(action, plan, function, group, tally)
             if plan.on_progress is not None:
@@ -264,22 +275,17 @@ class Bulk:
         size = _group_size(plan, 0)
         for start in range(0, len(ordered), size):
             group_started = self._clock.monotonic()
-            await process(await self._fetch(plan, ordered[start : start + size]), plan.apply_in_order or apply)
+            await process(list(await self._fetch(plan, ordered[start : start + size])), plan.apply_in_order or apply)
             if start + size < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
         processed = set(ordered)
         cursor = None
         while plan.run_ids is None and tally.matched != plan.limit:
             group_started = self._clock.monotonic()
-            page = await self._store.runs.list(
-                plan.where,
-                limit=_group_size(plan, tally.matched),
-                cursor=cursor,
-                oldest_first=True,
-                omit_large=not self._guard.is_enabled,  # Only a policy reads the contents.
+            ids, cursor = await self._store.runs.list_ids(
+                plan.where, limit=_group_size(plan, tally.matched), cursor=cursor
             )
-            await process([run for run in page if run.id <= last_id and run.id not in processed], apply)
-            cursor = page.cursor
+            await process([run_id for run_id in ids if run_id <= last_id and run_id not in processed], apply)
             if cursor is None or cursor > last_id or tally.matched == plan.limit:
                 break
             await self._throttle(plan, tally.matched, started, group_started)
@@ -297,15 +303,16 @@ class Bulk:
             started = self._clock.monotonic()
             for start in range(0, len(run_ids), size):
                 group_started = self._clock.monotonic()
-                group = await self._fetch(plan, run_ids[start : start + size])
+                group = list(await self._fetch(plan, run_ids[start : start + size]))
                 tally.skipped -= len(group)
                 await self._process_group(action, plan, apply, group, tally)
                 await self._throttle(plan, tally.done - done, started, group_started)
 
-    async def _fetch(self, plan: Plan, run_ids: Sequence[str]) -> Sequence[Run]:
-        """Fetch the runs that are still in one of the plan's states."""
+    async def _fetch(self, plan: Plan, run_ids: Sequence[str]) -> Mapping[str, Run]:
+        """Fetch the runs that are still in one of the plan's states, by ID."""
+        # Only a policy reads the contents.
         found = await self._store.runs.get_each(run_ids, omit_large=not self._guard.is_enabled)
-        return [run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())]
+        return {run.id: run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())}
 
     async def _list_ordered(self, plan: Plan) -> Sequence[str]:
         """List the runs for `apply_in_order`. IDs do not give the order of replays or delayed runs."""
@@ -317,15 +324,19 @@ class Bulk:
             return ()
 
     async def _process_group(
-        self, action: Action, plan: Plan, apply: BulkAction, group: Sequence[Run], tally: _Tally
+        self, action: Action, plan: Plan, apply: BulkAction, group: Sequence[str], tally: _Tally
     ) -> None:
-        allowed = [run for run in group if await self._is_allowed(action, run)]
+        allowed = group
+        if self._guard.is_enabled:
+            allowed = [
+                run.id for run in (await self._fetch(plan, group)).values() if await self._is_allowed(action, run)
+            ]
         tally.skipped += len(group) - len(allowed)
         if allowed and not plan.dry_run:
-            for run, result in zip(allowed, await apply(allowed), strict=True):
-                tally.count(run, result)
+            for run_id, result in zip(allowed, await apply(allowed), strict=True):
+                tally.count(run_id, result)
                 if result is False and plan.revisits_skipped:
-                    tally.to_revisit.append(run.id)
+                    tally.to_revisit.append(run_id)
 
     async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:

@@ -516,9 +516,9 @@ class Runs:
         unfinished = frozenset(RunState) - TERMINAL
         plan = build_plan(filter, options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
 
-        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
-            changed = await self._cancel([run.id for run in group], reason, by, force=force)
-            return [run.id in changed for run in group]
+        async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
+            changed = await self._cancel(run_ids, reason, by, force=force)
+            return [run_id in changed for run_id in run_ids]
 
         return await self._bulk.run("cancel", plan, apply, reason=reason, by=by)
 
@@ -677,9 +677,9 @@ class Runs:
         async def apply_in_order(group: Sequence[Run]) -> Sequence[ItemResult]:
             return [await replay_one(run) for run in group]
 
-        plan = replace(plan, apply_in_order=apply_in_order)
+        plan = replace(plan, apply_in_order=self._bulk.with_runs(plan, apply_in_order))
         async with self._hold_batch(plan.where.batch):
-            return await self._bulk.run("replay", plan, apply, reason=reason)
+            return await self._bulk.run("replay", plan, self._bulk.with_runs(plan, apply), reason=reason)
 
     async def retry_many(
         self,
@@ -721,8 +721,8 @@ class Runs:
         return await self._retry_planned(plan, reason, by)
 
     async def _retry_planned(self, plan: Plan, reason: str | None, by: str | None) -> BulkResult:
-        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
-            results = await self._store.runs.reopen_many([run.id for run in group], reason, by)
+        async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
+            results = await self._store.runs.reopen_many(run_ids, reason, by)
             for run in results:
                 if isinstance(run, Run):
                     self._events.run_changed("reopened", run, reason=reason, by=by)
@@ -915,7 +915,7 @@ class Runs:
                     self._events.run_changed("rescheduled", result, by=by)
             return [results[run.id] for run in group]
 
-        return await self._bulk.run("reschedule", plan, apply, by=by)
+        return await self._bulk.run("reschedule", plan, self._bulk.with_runs(plan, apply), by=by)
 
     async def send(
         self,
@@ -1071,7 +1071,7 @@ class Runs:
                     self._events.run_changed("deleted", run)
             return deleted
 
-        return await self._bulk.run("delete", replace(plan, revisits_skipped=True), apply)
+        return await self._bulk.run("delete", replace(plan, revisits_skipped=True), self._bulk.with_runs(plan, apply))
 
     async def wait(self, run_id: str, timeout: float | None = None) -> Run:
         """Wait until a run has finished.

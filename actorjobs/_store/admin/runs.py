@@ -583,6 +583,10 @@ class RunStore(Repository):
         scan = Scan(self._context, where, oldest_first=oldest_first, omit_large=omit_large)
         return await scan.page(limit=limit, cursor=check_cursor(cursor), seconds=seconds)
 
+    async def list_ids(self, where: RunFilter, *, limit: int, cursor: str | None) -> tuple[Sequence[str], str | None]:
+        """Return one page of IDs, oldest first, and the next cursor. The page may be partial."""
+        return await Scan(self._context, where, oldest_first=True).ids(limit=limit, cursor=cursor)
+
     async def counts(self, where: RunFilter, *, limit: int, seconds: float | None = None) -> RunCounts:
         """Count the newest `limit` matching runs, or as many as time allows."""
         return await Scan(self._context, where, oldest_first=False).counts(limit=limit, seconds=seconds)

@@ -114,6 +114,17 @@ class Scan:
             return RunPage(runs=results[:limit], cursor=results[limit - 1].id)
         return RunPage(runs=results, cursor=last)
 
+    async def ids(self, *, limit: int, cursor: str | None) -> tuple[list[str], str | None]:
+        """Return the IDs that follow the cursor, and the next cursor."""
+        results: list[str] = []
+
+        def read(connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[str]:
+            query = select(runs.c.id).where(*conditions, self._matches).order_by(self._order).limit(remaining)
+            return connection.scalars(query).all()
+
+        last = await self._search(read, lambda: limit + 1 - len(results), results.extend, cursor, None)
+        return results[:limit], results[limit - 1] if len(results) > limit else last
+
     async def counts(self, *, limit: int, seconds: float | None = None) -> RunCounts:
         """Count the first `limit` matching runs."""
         counters: tuple[Counter[str], ...] = tuple(Counter[str]() for _ in COUNTED_COLUMNS)

@@ -68,3 +68,18 @@ async def test_short_id_resolves_without_a_scan(client: aj.Runtime, store: Store
     await add_runs(store, 1, id=f"{short_id}-ffffffffffff")
     with pytest.raises(aj.InvalidOption, match=f"Several run IDs match .*{oldest}"):
         await client.runs.find(short_id)
+
+
+async def test_bulk_replay_skips_a_run_that_is_retried_after_it_was_listed(
+    client: aj.Runtime, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [run_id] = await add_runs(store, 1, state="dead_lettered")
+    list_ids = store.runs.list_ids
+
+    async def list_and_retry(*args: Any, **kwargs: Any) -> object:
+        page = await list_ids(*args, **kwargs)
+        await client.runs.retry(run_id)
+        return page
+
+    monkeypatch.setattr(store.runs, "list_ids", list_and_retry)
+    assert await client.runs.replay_many(state="dead_lettered") == aj.BulkResult(matched=1, skipped=1)
