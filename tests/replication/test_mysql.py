@@ -150,7 +150,7 @@ async def test_galera_warns_and_keeps_limits_exact(private_servers: Servers, cap
         for _ in range(12):
             for handle in await asyncio.gather(first.dispatch(debit.envelope()), second.dispatch(credit.envelope())):
                 await handle.result(TIMEOUT_SECONDS)
-            await asyncio.sleep(0.3)  # Idle workers claim at the same moment.
+            await asyncio.sleep(0.3)  # Idle workers claim concurrently.
     assert events == ["start", "end"] * 24
 
 
