@@ -389,16 +389,18 @@ class Notifier:
         """
         return self._last_poll is not None and self._last_poll.due.get(queue, 0.0) < -OVERDUE_SECONDS
 
-    def may_have_limited(self, queue: str) -> bool:
+    def may_have_limited(self, queue: str, *, unpartitioned: bool) -> bool:
         """Check whether runs with limits may be waiting in a queue.
 
         Args:
             queue: The queue name.
+            unpartitioned: Whether a due run may have limits although it is in no partition.
 
         Returns:
             `False` only if the last poll ruled this out.
         """
-        return self._last_poll is None or queue in self._last_poll.limited or self._last_poll.due.get(queue, 1.0) <= 0
+        poll = self._last_poll
+        return poll is None or queue in poll.limited or (unpartitioned and poll.due.get(queue, 1.0) <= 0)
 
     def has_recent_poll(self, queue: str) -> bool:
         """Check whether a claim that found no runs can skip querying the next due time.

@@ -220,8 +220,8 @@ class GroupCommitWriter:
         self._dispatches = GroupCommit[Envelope, Accepted]("dispatches", self._accept)
         self._keyed = GroupCommit[Envelope, Accepted]("keyed dispatches", self._accept_keyed)
         self._claims = GroupCommit[tuple[ClaimRequest, str], ClaimResult]("claims", self._claim)
-        self._blocking_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
-            lambda: GroupCommit("blocking claims", self._claim)
+        self._separate_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
+            lambda: GroupCommit("separate claims", self._claim)
         )
         """One group commit per queue, so that a lock wait delays no other queue."""
         self.settlements = GroupCommit[Settlement, RunState | None]("settlements", self._settle)
@@ -274,7 +274,7 @@ class GroupCommitWriter:
 
     @property
     def _groups(self) -> Sequence[GroupCommit[Any, Any]]:
-        claims = (self._claims, *self._blocking_claims.values())
+        claims = (self._claims, *self._separate_claims.values())
         return *claims, *self._registered, self.progress_updates, self.settlements, self._keyed, self._dispatches
 
     def register(self, *groups: GroupCommit[Any, Any]) -> None:
@@ -284,10 +284,12 @@ class GroupCommitWriter:
     def claim(self, item: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
         """Claim due runs for an owner.
 
-        Claims that may block on a lock are grouped separately, so that they do not
-        delay other claims.
+        Claims that may block on a lock, or that need the statement for poison candidates,
+        are grouped separately, so that they do not delay other claims.
         """
-        return (self._blocking_claims[item[0].queue] if item[0].may_block else self._claims).put(item)
+        request, _ = item
+        is_separate = request.may_block or request.poison_candidates
+        return (self._separate_claims[request.queue] if is_separate else self._claims).put(item)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:
         """Queue a dispatch, and return a future that resolves after its commit.

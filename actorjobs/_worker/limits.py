@@ -24,6 +24,7 @@ class LimitAwareStrategy:
         self._partitions = services.registry.partitions
         self._queue = queue
         self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._partitions.is_limited(job)}
+        self._has_limited_jobs = len(self._unlimited_jobs) < len(jobs)
         self._related_queues = sorted({queue, *self._partitions.partitioned_queues})
         """The queues whose runs may share a limit with the runs of this queue."""
         self._next_check = 0.0
@@ -34,7 +35,9 @@ class LimitAwareStrategy:
         self.is_expensive = self._partitions.has_any and self._partitions.is_partitioned(self._queue)
         if self.is_expensive:
             return await send(replace(request, partitioned=True))
-        if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(self._queue):
+        if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(
+            self._queue, unpartitioned=self._has_limited_jobs
+        ):
             result = await send(replace(request, partitioned=True))
             if result.claims or result.next_due == 0:  # There may be more limited runs.
                 return result

@@ -68,10 +68,12 @@ The `"by row"` and `"by value"` queries are loose index scans that read one entr
 partition. The `"never"` query reads all runs in index order.
 """
 
+# Without the outer limit, the estimated cost would trigger JIT compilation, which cannot
+# be disabled behind a connection pooler.
 _LATERAL: Final = """
 SELECT found.* FROM json_to_recordset(CAST(CAST(:each AS text) AS json))
   AS given (each_key text, each_most int, each_since timestamptz, each_after text, each_before text)
-CROSS JOIN LATERAL ({}) found"""
+CROSS JOIN LATERAL ({}) found LIMIT :most"""
 _EACH_PARAMETER: Final = re.compile(r":(each_\w+)")
 """A parameter that differs between the repetitions of a query."""
 
@@ -89,6 +91,7 @@ GROUP BY partition_key"""
 # queue has other due runs. The second counts and claims, with a snapshot that was taken
 # after the wait for the locks. A setting carries the outcome from one to the other,
 # because a key's row that was missing may have been recreated and locked elsewhere since.
+# The constant limit keeps the estimated cost independent of the backlog.
 _CLAIM_SOLE_PARTITION: Final = """
 WITH turn AS MATERIALIZED (
   SELECT CASE WHEN (SELECT CAST(:is_locking AS boolean))
@@ -101,7 +104,9 @@ capacity AS MATERIALIZED (
     SELECT min(CAST(value AS int) - (SELECT CAST(coalesce(sum(runs), 0) AS int) FROM running WHERE key = ANY(keys)))
     FROM json_each_text(CAST(CAST(:concurrency AS text) AS json)))) AS free
   FROM turn WHERE has_locks),
-due AS MATERIALIZED (SELECT id, job {first_runs} LIMIT greatest((SELECT free FROM capacity), 0) FOR UPDATE SKIP LOCKED),
+due AS MATERIALIZED (
+  SELECT * FROM (SELECT id, job {first_runs} LIMIT 1000 FOR UPDATE SKIP LOCKED) first
+  LIMIT greatest((SELECT free FROM capacity), 0)),
 claimed AS (
   {start} WHERE id = ANY (ARRAY(SELECT id FROM due)) AND (SELECT bool_and(job = ANY(:limited)) FROM due)
   RETURNING {columns})
@@ -195,13 +200,12 @@ WHERE {in_queue} AND {waiting} AND partition_key = :each_key AND {claimable}
 ORDER BY priority, available_at LIMIT :each_most {skipping}"""
             for waiting in syntax.is_waiting
         ]
-        waiting_runs = f"{due} WHERE {WAITING_SQL}"
+        is_sibling = f"{in_queue} AND partition_key = given.partition_key AND {claimable}"
+        # The order keeps PostgreSQL from choosing a sequential scan.
+        self._siblings = f"SELECT 1 FROM {due} WHERE {WAITING_SQL} AND {is_sibling} ORDER BY priority, available_at"
         if len(syntax.is_waiting) > 1:  # In a correlated subquery, MySQL uses an index only for equality.
             states = " UNION ALL ".join(f"SELECT '{state}' AS name" for state in sorted(WAITING))
-            waiting_runs = f"({states}) states STRAIGHT_JOIN {due} WHERE state = states.name"
-        self._in_same_partition = (
-            f"SELECT 1 FROM {waiting_runs} AND {in_queue} AND partition_key = given.partition_key AND {claimable}"
-        )
+            self._siblings = f"SELECT 1 FROM ({states}) s STRAIGHT_JOIN {due} WHERE state = s.name AND {is_sibling}"
         self._due_times = self._text(
             f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {syntax.in_ids}"
         )
@@ -276,7 +280,8 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         if len(each) <= 1 or self._syntax.seeks == "by value":
             return [row for own in each for row in self._fetch(connection, queries, {**where, **own})]
         if self._syntax.seeks == "by row":
-            return self._fetch(connection, [_repeat(queries[0])], {**where, "each": orjson.dumps(each).decode()})
+            values = {"each": orjson.dumps(each).decode(), "most": sum(own["each_most"] for own in each)}
+            return self._fetch(connection, [_repeat(queries[0])], {**where, **values})
         # MariaDB has no lateral joins. The union is too large and varied to be worth caching.
         union = union_all([_number(query, number) for number in range(len(each)) for query in queries])
         values = {f"{name}_{number}": value for number, own in enumerate(each) for name, value in own.items()}
@@ -293,7 +298,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         each = [{"each_after": after, "each_before": before} for after, before in ranges]
         if self._syntax.seeks == "by row":
             values = {**where, "each": orjson.dumps(each).decode(), "most": limit}
-            rows = self._fetch(connection, [f"{_repeat(self._partitions[0])} LIMIT :most"], values)
+            rows = self._fetch(connection, [_repeat(self._partitions[0])], values)
             return {row[0]: read_id(row[1]) for row in rows}
         partitions: dict[str, str] = {}
         for bounds in each:
@@ -414,7 +419,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         if not sizes:
             return set()
         distinct = sorted(set(sizes.values()))  # An offset must be a constant.
-        probes = ", ".join(f"({self._in_same_partition} LIMIT 1 OFFSET {size - 1})" for size in distinct)
+        probes = ", ".join(f"({self._siblings} LIMIT 1 OFFSET {size - 1})" for size in distinct)
         query = f"SELECT {probes}, id FROM actorjobs_runs given WHERE {self._syntax.in_ids}"
         rows = self._fetch(connection, [query], {**where, "ids": self._syntax.pack_ids(list(sizes))})
         return {run_id for row in rows if row[distinct.index(sizes[run_id := read_id(row[-1])])]}
