@@ -1,4 +1,4 @@
-"""The statements that read or lock several partitions at once."""
+"""The statements that read or lock several partitions together."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ partition. The `"never"` query reads all runs in index order.
 _LATERAL: Final = """
 SELECT found.* FROM json_to_recordset(CAST(CAST(:each AS text) AS json))
   AS given (each_key text, each_most int, each_since timestamptz, each_after text, each_before text)
-CROSS JOIN LATERAL ({}) found LIMIT :most"""
+CROSS JOIN LATERAL ({}) found LIMIT {}"""
 _EACH_PARAMETER: Final = re.compile(r":(each_\w+)")
 """A parameter that differs between the repetitions of a query."""
 
@@ -281,7 +281,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             return [row for own in each for row in self._fetch(connection, queries, {**where, **own})]
         if self._syntax.seeks == "by row":
             values = {"each": orjson.dumps(each).decode(), "most": sum(own["each_most"] for own in each)}
-            return self._fetch(connection, [_repeat(queries[0])], {**where, **values})
+            return self._fetch(connection, [_repeat(queries[0], ":most")], {**where, **values})
         # MariaDB has no lateral joins. The union is too large and varied to be worth caching.
         union = union_all([_number(query, number) for number in range(len(each)) for query in queries])
         values = {f"{name}_{number}": value for number, own in enumerate(each) for name, value in own.items()}
@@ -298,7 +298,8 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         each = [{"each_after": after, "each_before": before} for after, before in ranges]
         if self._syntax.seeks == "by row":
             values = {**where, "each": orjson.dumps(each).decode(), "most": limit}
-            rows = self._fetch(connection, [_repeat(self._partitions[0])], values)
+            # With a bare parameter as the limit, the server would plan every execution.
+            rows = self._fetch(connection, [_repeat(self._partitions[0], "(SELECT CAST(:most AS int))")], values)
             return {row[0]: read_id(row[1]) for row in rows}
         partitions: dict[str, str] = {}
         for bounds in each:
@@ -509,9 +510,9 @@ def _read_claims(rows: Iterable[Any]) -> list[Claim]:
     return sorted(map(row_to_claim, rows), key=lambda claim: (claim.available_at, claim.run_id))
 
 
-def _repeat(query: str) -> str:
+def _repeat(query: str, limit: str) -> str:
     """Repeat a query on PostgreSQL for every object in the JSON array `:each`."""
-    return _LATERAL.format(query.replace(":each_", "each_"))
+    return _LATERAL.format(query.replace(":each_", "each_"), limit)
 
 
 def _number(query: str, number: int) -> str:
