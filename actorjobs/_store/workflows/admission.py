@@ -17,6 +17,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, has_exclusive_key
+from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
@@ -46,6 +47,7 @@ from actorjobs._store.workflows.rewind import ReplayRefused, Succession, copy_jo
 from actorjobs._store.workflows.successors import find_current_holders, take_over
 from actorjobs._store.workflows.uniqueness import (
     find_replaceable,
+    is_unique_while_queued,
     lock_duplicates,
     lock_started_duplicates,
     replace,
@@ -247,7 +249,7 @@ class Admission:
         An insert is retried if the conflicting run is gone by the time it is looked up.
         With `share_lookups`, the equivalents of an inserted run resolve to that run.
         """
-        results: Outcomes = {}
+        results = {} if uniform else self._resolve_queued(connection, valid, result)
         run_ids: dict[object, str] = {}  # Keyed by `_equivalence_key`.
         for attempt in range(MAX_INSERT_ATTEMPTS):
             pending = [index for index in valid if index not in results]
@@ -272,6 +274,24 @@ class Admission:
             if attempt and len(valid) > 1:
                 self._align_timestamps(connection, results.values())
         return results
+
+    def _resolve_queued(self, connection: Connection, new: Mapping[int, NewRun], result: _Result) -> Outcomes:
+        """Resolve the runs that leave their queued duplicates unchanged, without any lock.
+
+        Otherwise, a duplicate could start between `lock_started_duplicates` and the insert,
+        and would be locked out of order. A caller's snapshot is too old for this shortcut.
+        """
+        queued = {
+            index: (envelope, row)
+            for index, (envelope, row) in new.items()
+            if is_unique_while_queued(envelope)
+            and envelope.idempotency_key is None
+            and Unique.from_json(envelope.unique).on_conflict != "replace"
+        }
+        if not queued or STORE_CONNECTION not in connection.info:
+            return {}
+        outcomes = self._resolve_unique(connection, queued, result)
+        return outcomes | self._resolve_ids(connection, {index: new[index] for index in outcomes}, latest=False)
 
     def _add_runs(self, connection: Connection, new: Mapping[int, NewRun], *, uniform: bool) -> list[bool]:
         """Insert the runs whose keys are free, and return whether each was inserted."""

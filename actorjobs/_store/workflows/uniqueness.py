@@ -46,7 +46,7 @@ from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
-from actorjobs._store.versions.keys import fetch_holders, fetch_in_ranges, get_scope
+from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges, get_scope
 from actorjobs._store.workflows.graph import find_dependents, find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
 from actorjobs.errors import PayloadInvalid
@@ -81,19 +81,24 @@ def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[
 
 
 def lock_started_duplicates(
-    context: StoreContext, connection: Connection, new: Iterable[NewRun], *, latest: bool = False
+    context: StoreContext, connection: Connection, new: Iterable[NewRun], *, inserted: bool = False
 ) -> list[tuple[Row, NewRun]]:
     """Lock and return the started duplicates of new runs that are unique while queued.
 
     A run reacquires its unique key when it is retried. If it did so while a newer run
-    was being inserted, the two transactions would deadlock.
+    was being inserted, the two transactions would deadlock. Until the new runs are
+    `inserted`, the waiting duplicates that they would replace are included, so that all
+    runs are locked in one order.
     """
     queued = [run for run in new if is_unique_while_queued(run[0])]
     if not queued:
         return []
-    prefixes = ((envelope, row["unique_digest"].removesuffix("q")) for envelope, row in queued)
-    lookups = [(envelope, f"{prefix}0", f"{prefix}g") for envelope, prefix in prefixes]
-    found = fetch_in_ranges(context, connection, "unique_digest", lookups, KEY_COLUMNS, lock=True, latest=latest)
+    lookups: list[Lookup] = []
+    for envelope, row in queued:
+        prefix = row["unique_digest"].removesuffix("q")
+        replaces = not inserted and Unique.from_json(envelope.unique).on_conflict == "replace"
+        lookups.append((envelope, f"{prefix}0", f"{prefix}q" if replaces else f"{prefix}g"))
+    found = fetch_in_ranges(context, connection, "unique_digest", lookups, KEY_COLUMNS, lock=True, latest=inserted)
     return [(row, run) for run, rows in zip(queued, found, strict=True) for row in rows]
 
 
@@ -103,7 +108,7 @@ def supersede(context: StoreContext, connection: Connection, new: Iterable[NewRu
     The duplicates are selected again, because more may have started since
     `lock_started_duplicates`: the insert may have waited for their claim to commit.
     """
-    started = lock_started_duplicates(context, connection, new, latest=True)
+    started = lock_started_duplicates(context, connection, new, inserted=True)
     if not started:
         return
     older = [(row, newer) for row, newer in started if row["state"] != RunState.SUCCEEDED]

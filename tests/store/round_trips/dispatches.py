@@ -78,6 +78,7 @@ async def dispatch(trial: Trial, **fields: Any) -> None:
 @operation("keys", size=200, at_most=30, keyed=True)
 @operation("unique", rule=Unique())
 @operation("per period", rule=Unique(period=365 * 86400))
+@operation("while queued", rule=Unique(while_="queued"))
 @operation("debounced", rule=DEBOUNCE, replaced=True)
 async def dispatch_again(trial: Trial, *, replaced: bool = False, **fields: Any) -> None:
     ids = await accepted(trial.store, *build(trial, **fields))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn, TypeVar
@@ -21,6 +21,7 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
 from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
@@ -39,6 +40,8 @@ T = TypeVar("T")
 
 TRANSACTION_TIMEOUT_SECONDS = 30.0
 CONNECT_TIMEOUT_SECONDS = 10
+MAX_RESTARTS = 5
+"""The number of times that a transaction restarts after `KeyTaken`, before it risks a deadlock instead."""
 _DATA_ERROR_CODES = frozenset({1118, 1406, 3140, 3141, 4025})
 """The codes for an oversized row or value, invalid JSON, and a failed constraint.
 
@@ -126,7 +129,11 @@ class MysqlDatabase(PooledDatabase):
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
         connected = partial(self._begin, autocommit=only == "one write")
-        return await self._run_transaction(connected, work, throttled=throttled, has_timeout=only != "migration")
+        run = partial(self._run_transaction, work=work, throttled=throttled, has_timeout=only != "migration")
+        for _ in range(MAX_RESTARTS):
+            with suppress(KeyTaken):
+                return await run(partial(connected, may_restart=True))
+        return await run(connected)
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """Run read-only `work` without changing the connection's autocommit mode.
@@ -137,10 +144,11 @@ class MysqlDatabase(PooledDatabase):
         return await self._run_transaction(self._engine.connect, work, throttled=throttled)
 
     @contextmanager
-    def _begin(self, *, autocommit: bool) -> Generator[Connection]:
+    def _begin(self, *, autocommit: bool, may_restart: bool = False) -> Generator[Connection]:
         with self._engine.begin() as connection:
             if _is_autocommit(connection.connection) != autocommit:
                 connection.exec_driver_sql(f"SET autocommit = {int(autocommit)}")
+            connection.info[MAY_RESTART] = may_restart
             yield connection
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:

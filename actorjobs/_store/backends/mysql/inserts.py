@@ -2,7 +2,8 @@
 
 Those lock a run's row, and then the index entry of its key. A locking read of the index
 and a failed `INSERT` both lock the entry first. The holders of keys are therefore found
-without a lock, and then locked by ID if necessary.
+without a lock, and then locked by ID if necessary. If a holder commits in between, the
+transaction starts over, which is the only way to release the lock on the entry.
 """
 
 from __future__ import annotations
@@ -28,12 +29,18 @@ from actorjobs._store.sql.rows import Row, max_bytes, pack_row, split_by_size
 DUPLICATE_ENTRY = 1062
 MAX_RANGES = 900
 """The number of key ranges per query. With many more, the optimizers stop using index seeks."""
+MAY_RESTART = "actorjobs_may_restart"
+"""The `info` key that is true if the connection's transaction handles `KeyTaken`."""
 
 _INDEXES: dict[KeyColumn, str] = {"idempotency_key": "actorjobs_runs_key", "unique_digest": "actorjobs_runs_unique"}
 _LOCK_ORDER = (*_INDEXES, "tenant", "job", "id")
 
 _Key: TypeAlias = tuple[str, str, str, str]
 """A column, a tenant, a job, and the column's value."""
+
+
+class KeyTaken(Exception):
+    """A request to restart a transaction that has locked the index entry of another run."""
 
 
 class Insertion:
@@ -78,6 +85,8 @@ class Insertion:
                 raise
         else:
             return indexes
+        if self._keys:
+            self._restart_if_possible()
         if len(indexes) == 1:
             return ()
         if recheck and len(free := self._without_held_keys(self._without_used_ids(indexes))) < len(indexes):
@@ -117,11 +126,16 @@ class Insertion:
         if replaces or self._in_snapshot:
             rows = lock_rows(self._connection, select(*runs.c[*_LOCK_ORDER]), found.values(), shared=not replaces)
             held = {key for row in rows for key in _list_keys(row)}
-        if not self._in_snapshot:
-            # Wait for uncommitted holders here, because a waiting `INSERT` blocks neighboring
-            # keys with a gap lock. Under REPEATABLE READ, this query would do so too.
-            held.update(self._select(keys - held, "FOR UPDATE" if replaces else "LOCK IN SHARE MODE"))
+        # Wait for uncommitted holders here, because a waiting `INSERT` blocks neighboring
+        # keys with a gap lock. Under REPEATABLE READ, this query would do so too.
+        if not self._in_snapshot and (taken := self._select(keys - held, "LOCK IN SHARE MODE")):
+            self._restart_if_possible()
+            held.update(taken)
         return held
+
+    def _restart_if_possible(self) -> None:
+        if self._connection.info.get(MAY_RESTART):
+            raise KeyTaken
 
     def _select(self, keys: Collection[_Key], lock: str) -> dict[_Key, str]:
         """Return the ID of each key's holder."""
