@@ -67,23 +67,24 @@ MAX_DEPTH = 100
 """The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
 
 
-def _select_dependents() -> Any:
-    """Select the batches and blocked runs that depend on `ids`, directly or through blocked runs."""
-    first = select(dependencies.c.dependent_id, literal_column("1", Integer).label("depth"))
+def select_dependents(is_included: ColumnElement[bool]) -> Any:
+    """Select the dependencies on `ids`, and transitively on the runs that meet a condition.
+
+    A row has the dependent's `id` and `batch` if the dependent is a run.
+    """
+    edge = dependencies.c.depends_on_id, dependencies.c.dependent_id
+    first = select(*edge, literal_column("1", Integer).label("depth"))
     found = first.where(among(dependencies.c.depends_on_id)).cte("found", recursive=True)
+    is_dependent = runs.c.id == found.c.dependent_id
     # A scalar subquery keeps the planners from joining the runs, which could read all of them.
-    is_blocked = select(and_(*IS_BLOCKED)).where(runs.c.id == found.c.dependent_id).scalar_subquery()
-    deeper = select(dependencies.c.dependent_id, found.c.depth + 1).join_from(
-        found, dependencies, dependencies.c.depends_on_id == found.c.dependent_id
-    )
-    found = found.union(deeper.where(found.c.depth < MAX_DEPTH, is_blocked))
-    query = select(found.c.dependent_id, found.c.depth, runs.c.id, runs.c.batch)
-    return query.outerjoin_from(found, runs, runs.c.id == found.c.dependent_id).where(
-        or_(runs.c.id.is_(None), and_(*IS_BLOCKED))
-    )
+    is_followed = select(is_included).where(is_dependent).scalar_subquery()
+    deeper = select(*edge, found.c.depth + 1).where(dependencies.c.depends_on_id == found.c.dependent_id)
+    found = found.union(deeper.where(found.c.depth < MAX_DEPTH, is_followed))
+    query = select(found, runs.c.id, runs.c.batch).outerjoin_from(found, runs, runs.c.id == found.c.dependent_id)
+    return query.where(or_(runs.c.id.is_(None), is_included))
 
 
-_DEPENDENTS = _select_dependents()
+_DEPENDENTS = select_dependents(and_(*IS_BLOCKED))
 _EDGES = (
     select(dependencies.c.dependent_id, dependencies.c.depends_on_id),
     select(runs.c.batch, dependencies.c.depends_on_id).join_from(
@@ -215,7 +216,7 @@ def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[
         seen |= frontier
         next_frontier: set[str] = set()
         for chunk in _chunks(frontier):
-            for dependent_id, depth, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
+            for _, dependent_id, depth, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
                 if run_id is None:
                     batch_ids.add(dependent_id)
                 else:

@@ -27,11 +27,10 @@ from actorjobs._store.schema.bulk import (
     update_rows,
     update_runs,
 )
-from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
-from actorjobs._store.workflows.graph import Upstream, find_dependents
+from actorjobs._store.workflows.graph import Upstream, find_dependents, select_dependents
 
 KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
 _KEYS = select(*runs.c[KEY_COLUMNS])
@@ -40,6 +39,15 @@ SUPERSEDED = "superseded by a newer run with the same unique key"
 
 The newer run may have a different payload. Stored reasons are compared with this text.
 """
+
+_newer = runs.alias("newer_runs")
+_CANCELED_DEPENDENTS = (
+    select_dependents(runs.c.state == RunState.CANCELED.value)
+    .add_columns(runs.c.attempt, runs.c.reason)
+    .outerjoin(_newer, _newer.c.id == runs.c.replayed_as)
+    .where(_newer.c.id.is_(None))
+    .order_by("depth")
+)
 
 
 def find_current_holders(
@@ -162,18 +170,18 @@ def restore_dependents(connection: Connection, ids: Collection[str], now: dateti
     This applies transitively. Runs that have a successor stay canceled.
     """
     frontier = list(ids)
-    newer = runs.alias("newer_runs")
+    reached = set(ids)
+    done: set[str] = set()
     while frontier:
-        canceled = runs.c.state == RunState.CANCELED.value, among(dependencies.c.depends_on_id, frontier)
-        columns = runs.c.id, runs.c.batch, runs.c.attempt, runs.c.reason, dependencies.c.depends_on_id
-        query = select(*columns).join(dependencies, dependencies.c.dependent_id == runs.c.id).where(*canceled)
-        query = query.outerjoin(newer, newer.c.id == runs.c.replayed_as).where(newer.c.id.is_(None))
-        rows = connection.execute(query).mappings().all()
-        # `dependencies.py` and `_admin/batches.py` write reasons with this prefix.
-        restored = [
-            row for row in rows if (row["reason"] or "").startswith(f"it waited for {row['depends_on_id']}, which ")
-        ]
-        frontier = [row["id"] for row in restored]
+        restored: list[Row] = []
+        for row in connection.execute(_CANCELED_DEPENDENTS, {"ids": frontier}).mappings():
+            # `dependencies.py` and `_admin/batches.py` write reasons with this prefix.
+            is_cause = (row["reason"] or "").startswith(f"it waited for {row['depends_on_id']}, which ")
+            if is_cause and row["depends_on_id"] in reached and row["id"] not in done:
+                reached.add(row["id"])
+                done.add(row["id"])
+                restored.append(row)
+        frontier = [row["id"] for row in restored]  # The query is limited in depth.
         if restored:
             block_again(connection, frontier, now)
             reopen_batches(connection, restored)

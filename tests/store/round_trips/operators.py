@@ -10,7 +10,7 @@ from actorjobs._model.run import Outcome, Run, RunState, new_id
 from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import Search
 from tests.store.conformance.features.dependencies import after
-from tests.store.conformance.support import JOB, accepted, expire
+from tests.store.conformance.support import JOB, accepted, envelope, expire
 from tests.store.round_trips.dispatches import DEBOUNCE, build, finish, open_batches, start, upgraded
 from tests.store.round_trips.support import Trial, operation
 
@@ -51,6 +51,21 @@ async def retry_delayed(trial: Trial) -> None:
     await trial.store.runs.cancel_many(ids, None, None)
     with trial.measure():
         assert {run.state for run in await trial.store.runs.reopen_many(ids, None, None)} == {RunState.SCHEDULED}
+
+
+@operation()
+async def retry_long_chain(trial: Trial) -> None:
+    store = trial.store
+    links = [envelope()]
+    for _ in range(trial.size):
+        links.append(after(links[-1].id))
+    ids = await accepted(store, *links)
+    await store.runs.cancel(ids[0], None, None)
+    for run_id in ids:
+        await store.dependencies.unblock([run_id], ())
+    with trial.measure():
+        await store.runs.reopen_many(ids[:1], None, None)
+    assert all(run.is_blocked for run in await store.runs.get_each(ids[1:]))
 
 
 @operation()

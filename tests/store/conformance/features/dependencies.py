@@ -11,6 +11,7 @@ import pytest
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.records import UnblockResult
+from actorjobs._store.workflows.graph import MAX_DEPTH
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.retention import KEEP_NOTHING, purge
@@ -55,6 +56,17 @@ class Waiting(StoreFixtures):
         await end(store, claim)
         assert await unblock(store, first.run_id, second.run_id) == UnblockResult()
         assert await take(store) == []
+
+    async def test_failure_reaches_batch_behind_long_chain(self, store: Store) -> None:
+        first = await taken(store)
+        links = [after(first.run_id)]
+        for _ in range(MAX_DEPTH):
+            links.append(after(links[-1].id))
+        batch = await store.batches.open(new_id(), "last")
+        await accepted(store, *links, after(links[-1].id, batch=batch))
+        await store.batches.seal(batch)
+        await end(store, first, Outcome.FAILED, permanent=True)
+        assert (await unblock(store, first.run_id)).ended == [batch]
 
     async def test_current_run_is_the_first_unfinished_link(self, store: Store) -> None:
         first = await taken(store)
