@@ -375,6 +375,7 @@ class RunStore(Repository):
                 summarized. A run is omitted if it is missing, finished or already being canceled.
         """
         query = select(*runs.c[changes.CANCEL_COLUMNS]).where(*_BY_IDS).order_by(runs.c.id).with_for_update()
+        query = self._context.dialect.index_hint(query, runs, "PRIMARY")
         rows = connection.execute(query, {"namespace": self._context.namespace, "ids": list(run_ids)}).mappings().all()
         changed = changes.cancel(
             connection, rows, self._context.now(connection), reason, by, force=force, single=single
@@ -450,8 +451,8 @@ class RunStore(Repository):
 
     def _lock_rows(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
         """Lock the existing runs in ID order, which prevents deadlocks."""
-        query = select(runs).where(runs.c.namespace == self._context.namespace, runs.c.id.in_(run_ids))
-        return self._context.fetch_all(connection, query.order_by(runs.c.id).with_for_update())
+        query = select(runs).where(runs.c.namespace == self._context.namespace)
+        return [*self._context.fetch_by_id(connection, query, run_ids, lock=True).values()]
 
     def _reread(self, connection: Connection, run_ids: Sequence[str], changed: Sequence[Row]) -> Sequence[Run | None]:
         """Fetch the changed runs in `run_ids` order, with `None` for the rest."""
