@@ -561,6 +561,16 @@ async def test_group_with_conflicts_inserts_all_other_runs(store: Store) -> None
     assert (await store.runs.count_by_state(EVERYTHING))[RunState.QUEUED] == 20
 
 
+async def test_claim_from_several_queues_skips_locked_runs(store: Store, admin: AsyncEngine) -> None:
+    run_ids = await accepted(store, *(envelope(queue=queue) for queue in "abc" * 3))
+    requests = [ClaimRequest(queue=queue, jobs={JOB: 1}, limit=1) for queue in "abc"]
+    async with admin.connect() as connection:
+        results = await connection.run_sync(MysqlDialect(SystemClock()).claim_due, "default", requests, "first")
+        results += await store.attempts.claim_due(requests, "second")
+        results += await store.attempts.claim_due(requests * 2, "third")
+    assert [claim.run_id for result in results for claim in result.claims] == run_ids
+
+
 async def test_uncommitted_claim_hides_no_runs_from_newer_workers(store: Store, admin: AsyncEngine) -> None:
     new = await accepted(store, *(envelope(version=2) for _ in range(50)))
     [supported] = await accepted(store, envelope())

@@ -33,7 +33,7 @@ async def store(any_url: str) -> AsyncGenerator[Store]:
 
 @pytest.fixture
 def sql(store: Store) -> PartitionSql:
-    return PartitionSql(store._context.dialect, SystemClock())
+    return PartitionSql(store._context.dialect, SystemClock())  # pyright: ignore[reportPrivateUsage]
 
 
 @pytest.fixture
@@ -81,4 +81,4 @@ async def test_statements_do_not_read_whole_partitions(store: Store, sql: Partit
             operation()
             assert count_rows_read(connection) - before < RUNS_PER_PARTITION, name
 
-    await store._context.database.write(check)
+    await store._context.database.write(check)  # pyright: ignore[reportPrivateUsage]

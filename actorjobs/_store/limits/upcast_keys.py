@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
+from typing import Any
 
 from sqlalchemy import Connection, select
 
@@ -58,7 +59,8 @@ class UpcastKeys:
             row.id
             for row in connection.execute(query)
             if self._context.partitions.needs_upcast(row.job, row.queue, row.version)
-            and held[row.partition_key] - set(parse_limit_keys(self._compute_key(*row[1:], keep_overrides=False)))
+            and held[row.partition_key]
+            - set(parse_limit_keys(self._compute_key(*tuple[Any, ...](row)[1:], keep_overrides=False)))
         }
 
     def find_outdated(self, claims: Sequence[Claim]) -> list[Claim]:

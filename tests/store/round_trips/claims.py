@@ -93,7 +93,8 @@ async def claim_after_change(trial: Trial, before: Any, after: Any) -> None:
 async def claim_among_new_workers(trial: Trial) -> None:
     await set_limits(trial.store, RATE)
     for number in range(trial.size):
-        await trial.store.workers.register(worker(f"new-{number}", metadata=WorkerMetadata()))
+        await trial.store.workers.register(worker(f"new-{number}"))
+        await trial.store.workers.update_metadata(f"new-{number}", WorkerMetadata())
     await measure_claim(trial)
 
 
@@ -130,7 +131,7 @@ async def claim_after_upcast(trial: Trial) -> None:
     store = await set_limits(trial.store, CONCURRENCY)
     await accepted(store, *per_customer(trial))
     claims = await claim_runs(store)
-    context = store._context
+    context = store._context  # pyright: ignore[reportPrivateUsage]
     context.jobs.definitions = {JOB: get_definition(handler)}
     context.partitions = Partitions(context.jobs.definitions, {})
     with trial.measure():

@@ -24,7 +24,7 @@ for module in iter_modules(round_trips.__path__, f"{round_trips.__name__}."):
 @pytest.fixture(autouse=True)
 def disable_throttles(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the elapsed time from deciding whether a claim assigns partitions or sweeps."""
-    monkeypatch.setattr(pacing, "_PACED", pacing._UNPACED)
+    monkeypatch.setattr(pacing, "_PACED", pacing._UNPACED)  # pyright: ignore[reportPrivateUsage]
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
