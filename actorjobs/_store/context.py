@@ -28,11 +28,7 @@ from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import HOLDS, Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    insert_rows,
-    lock_rows,
-)
+from actorjobs._store.schema.bulk import fetch_among, insert_rows, lock_rows
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -256,10 +252,6 @@ def writes(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concate
         return await self.transactions.write(lambda connection: work(self, connection, *args, **kwargs))
 
     return perform
-
-
-def update_run(connection: Connection, row: Row, **values: Any) -> None:
-    connection.execute(update(runs).where(runs.c.id == row["id"]).values(**values))
 
 
 def finished_digest(connection: Connection) -> TextClause:

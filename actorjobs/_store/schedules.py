@@ -26,9 +26,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, sanitize_t
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, TickResult, WorkerMetadata
-from actorjobs._store.schema.bulk import (
-    update_rows,
-)
+from actorjobs._store.schema.bulk import update_rows
 from actorjobs._store.schema.tables import runs, schedules, workers
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,

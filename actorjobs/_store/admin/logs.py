@@ -12,10 +12,7 @@ from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_k
 from actorjobs._model.claims import Settlement
 from actorjobs._model.logs import LogLine
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import fetch_among, update_rows
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
 

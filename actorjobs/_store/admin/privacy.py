@@ -20,11 +20,7 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
-from actorjobs._store.schema.bulk import (
-    Change,
-    delete_rows,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import Change, delete_rows, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     NO_RECIPIENT,

@@ -17,10 +17,7 @@ from sqlalchemy import ColumnElement, Connection, FromClause, case, func, select
 from actorjobs._jobs.partitions import HOLDS
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import BLOCKED_UNTIL, RunState
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import fetch_among, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, OrderRank, as_indexed, runs
 from actorjobs._store.sql.rows import Row

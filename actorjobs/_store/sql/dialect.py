@@ -9,21 +9,11 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 import orjson
-from sqlalchemy import (
-    ColumnElement,
-    Connection,
-    Table,
-    func,
-    literal,
-    literal_column,
-    select,
-)
+from sqlalchemy import ColumnElement, Connection, Table, func, literal, literal_column, select
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
-from actorjobs._store.schema.bulk import (
-    update_runs,
-)
+from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import jobs, runs
 from actorjobs._store.sql.cipher import Cipher

@@ -24,10 +24,7 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest, convert_pay
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Envelope, Run, RunState, has_exclusive_key
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    lock_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import lock_rows, update_runs
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange

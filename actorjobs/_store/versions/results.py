@@ -11,11 +11,7 @@ from actorjobs._jobs.versions.links import LinkInput
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    update_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import fetch_among, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.rows import Row

@@ -21,20 +21,12 @@ from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
-from actorjobs._store.schema.bulk import (
-    lock_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import lock_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.versions.keys import (
-    fetch_holders,
-    find_held_under_aliases,
-    is_repeated,
-    prepare_keys,
-)
+from actorjobs._store.versions.keys import fetch_holders, find_held_under_aliases, is_repeated, prepare_keys
 from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._store.workflows.graph import find_journaled
 from actorjobs._store.workflows.new_dependencies import (
@@ -284,7 +276,8 @@ class Admission:
         queued = {
             index: (envelope, row)
             for index, (envelope, row) in new.items()
-            if is_unique_while_queued(envelope)
+            if row["unique_digest"]
+            and is_unique_while_queued(envelope)
             and envelope.idempotency_key is None
             and Unique.from_json(envelope.unique).on_conflict != "replace"
         }

@@ -56,12 +56,7 @@ from actorjobs._model.run import (
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
-from actorjobs._store.schema.bulk import (
-    Change,
-    fetch_among,
-    lock_rows,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
 from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows

@@ -26,11 +26,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.records import Dependency, RunSummary, UnblockResult
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    lock_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import fetch_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun
@@ -54,11 +50,7 @@ from actorjobs._store.workflows.graph import (
     upstream_runs,
 )
 from actorjobs._store.workflows.inbox import adopt_messages
-from actorjobs._store.workflows.successors import (
-    find_current_holders,
-    restore_dependents,
-    substitute,
-)
+from actorjobs._store.workflows.successors import find_current_holders, restore_dependents, substitute
 from actorjobs._store.workflows.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.workflows.wakeups import signal_waits
 from actorjobs.errors import ActorJobsError, PayloadInvalid

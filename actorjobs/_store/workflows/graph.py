@@ -23,9 +23,7 @@ from actorjobs._model.journal import (
 )
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-)
+from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -216,7 +214,8 @@ def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[
         seen |= frontier
         next_frontier: set[str] = set()
         for chunk in _chunks(frontier):
-            for _, dependent_id, depth, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
+            rows: Any = connection.execute(_DEPENDENTS, {"ids": chunk})
+            for _, dependent_id, depth, run_id, batch in rows:
                 if run_id is None:
                     batch_ids.add(dependent_id)
                 else:

@@ -19,11 +19,7 @@ from actorjobs._model.journal import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked

@@ -8,18 +8,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import (
-    ColumnElement,
-    Connection,
-    bindparam,
-    case,
-    exists,
-    func,
-    insert,
-    literal_column,
-    select,
-    update,
-)
+from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, literal_column, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
@@ -48,12 +37,7 @@ from actorjobs._store.context import (
     writes,
 )
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    update_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -146,7 +130,7 @@ class JournalStore(Repository):
         final: dict[tuple[str, int, str], Entry] = {}
         # A standby may have the claim but not this commit, so confirm a missing entry on the primary.
         for query in (_FINAL_ENTRIES, _FINAL_ENTRIES.with_for_update(skip_locked=True)):
-            rows = connection.execute(query, parameters).all() if wanted.difference(final) else []
+            rows = connection.execute(query, parameters).all() if wanted.difference(final) else ()
             writers = {(row.run_id, row.name): row.attempt for row in rows}
             for run_id, entries in self._to_entries(connection, rows).items():
                 final |= {(run_id, writers[run_id, entry.name], entry.name): entry for entry in entries}

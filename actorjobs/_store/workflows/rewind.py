@@ -31,13 +31,7 @@ from actorjobs._model.journal import (
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    insert_rows,
-    update_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
 from actorjobs._store.sql.rows import Row, sanitize_row

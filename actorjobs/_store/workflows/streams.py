@@ -15,7 +15,8 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.run import RunState
 from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Repository, StoreContext, reads, update_run, writes
+from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked
@@ -159,7 +160,7 @@ def copy_stream(
     """Give a replay the original run's values, except those of the steps that it repeats."""
     if rows := _to_rows(context, replay, _load(context, connection, old_id).fork(steps).take()):
         connection.execute(insert(streams), rows)
-        update_run(connection, replay, has_stream=True)
+        update_runs(connection, {replay["id"]: {"has_stream": True}})
 
 
 def _load(context: StoreContext, connection: Connection, run_id: str) -> Stream:

@@ -21,9 +21,7 @@ from actorjobs._store.context import (
     sanitize_text,
 )
 from actorjobs._store.limits.positions import is_holder, pin
-from actorjobs._store.schema.bulk import (
-    update_runs,
-)
+from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
@@ -81,7 +79,9 @@ def cancel(
         finished = reinstate_superseded(connection, finished)
         if single:
             finished = reopen_superseded(connection, finished, now)
-        _finish(connection, finished, RunState.CANCELED, now, reason, by)
+        ended = {"state": RunState.CANCELED.value, "finished_at": now, "reason": sanitize_text(reason)}
+        _change_all(connection, finished, **ended, unique_digest=finished_digest(connection))
+        record_event(connection, finished, "canceled", RunState.CANCELED, now, reason, by)
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
         _change_all(connection, requested, **values, reason=sanitize_text(reason))
@@ -101,20 +101,6 @@ def finish_blocked(
     _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
     update_runs(connection, {row["id"]: {"reason": sanitize_text(reasons[row["id"]])} for row in rows})
     record_events(connection, (build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
-
-
-def _finish(
-    connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reason: str | None, by: str | None
-) -> None:
-    _change_all(
-        connection,
-        rows,
-        state=state.value,
-        finished_at=now,
-        reason=sanitize_text(reason),
-        unique_digest=finished_digest(connection),
-    )
-    record_event(connection, rows, state.value, state, now, reason, by)
 
 
 def reopen(

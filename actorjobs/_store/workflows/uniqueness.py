@@ -26,22 +26,9 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
-from actorjobs._store.context import (
-    StoreContext,
-    build_events,
-    fence_conditions,
-    finished_digest,
-    record_events,
-)
+from actorjobs._store.context import StoreContext, build_events, fence_conditions, finished_digest, record_events
 from actorjobs._store.limits.positions import pin
-from actorjobs._store.schema.bulk import (
-    Change,
-    delete_rows,
-    fetch_among,
-    lock_rows,
-    update_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_rows, update_rows, update_runs
 from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row

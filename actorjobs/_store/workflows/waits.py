@@ -23,11 +23,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
 from actorjobs._model.run import RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.order_keys import OrderKeys
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
 from actorjobs._store.schema.columns import NIL_ID, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row

@@ -18,10 +18,7 @@ from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import fetch_among, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
