@@ -149,7 +149,9 @@ async def test_undetected_splitting_repeats_nothing(
     monkeypatch.setattr(PostgresDatabase, "_check_topology", lambda *_: None)
     async with aj.Runtime(store=pair.primary, jobs=[double]) as client:
         handles = [await client.dispatch(fulfill.envelope(order)) for order in range(5)]
-        async with aj.Runtime(store=await pair.start_pgpool(settings), jobs=[fulfill, double]):
+        # A prepared statement would stay on the node that prepared it.
+        options = "?prepared_statements=off" if settings == PER_STATEMENT else ""
+        async with aj.Runtime(store=await pair.start_pgpool(settings) + options, jobs=[fulfill, double]):
             runs = await asyncio.gather(*(client.runs.wait(handle.id, TIMEOUT_SECONDS) for handle in handles))
     assert sorted(effects) == [(step, order) for step in ("book", "charge") for order in range(5)]
     assert [(run.result, len(run.errors)) for run in runs] == [(2 * order, 0) for order in range(5)]
