@@ -15,7 +15,20 @@ from functools import cache, partial
 from itertools import compress
 from typing import Any, TypeAlias
 
-from sqlalchemy import Column, ColumnElement, Connection, Select, delete, exists, func, or_, select, union_all, update
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    Executable,
+    Select,
+    delete,
+    exists,
+    func,
+    or_,
+    select,
+    union_all,
+    update,
+)
 
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchState, RunState
@@ -153,7 +166,7 @@ class Purger:
             delays += [cohort.cutoff(now) - finished_at for (finished_at,) in oldest]
         return max(delays).total_seconds()
 
-    async def _read(self, query: Select[Any]) -> Sequence[Any]:
+    async def _read(self, query: Executable) -> Sequence[Any]:
         return await self._context.database.read(lambda connection: connection.execute(query).all())
 
     async def _split(
