@@ -15,6 +15,7 @@ from sqlalchemy.engine import make_url
 
 import actorjobs as aj
 from actorjobs._store.sql.migrate import upgrade
+from actorjobs.testing.harness import JobHarness
 from tests.brokers.topologies import forget
 from tests.features.test_batches import ended
 from tests.store.databases import admin_engine, create_database, drop_database
@@ -181,3 +182,16 @@ async def test_client_role_cannot_start_a_worker(database: Database) -> None:
         async with aj.Runtime(store=database.url_for("client"), jobs=[flaky]):
             pass
     assert PASSWORD not in str(denied.value)
+
+
+async def test_client_replaces_a_unique_run_that_has_failed(database: Database) -> None:
+    @aj.job("roles:latest", unique=aj.Unique(by=["account"], on_conflict="replace"), retry=aj.Retry(2, aj.Fixed(3600)))
+    async def latest(account: int, text: str) -> None:
+        raise RuntimeError(text)
+
+    async with JobHarness(latest, store=database.url_for("worker"), namespace="default") as harness:
+        run = await latest.dispatch(1, "old")
+        await harness.advance(1)
+    async with aj.Runtime(store=database.url_for("client"), jobs=[latest]).client() as client:
+        assert (await client.dispatch(latest, 1, "new")).id == run.id
+        assert (await client.runs.get(run.id)).payload["text"] == "new"
