@@ -152,7 +152,9 @@ class PartitionClaimer:
         if not request.poison_candidates:
             scan.queue.sole_partition = next(iter(scan.candidates)) if len(scan.candidates) == 1 else ""
         if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
-            return self._sweep(scan, ClaimResult(claims=()))  # The unpartitioned claim reports the next due time.
+            # The unpartitioned claim reports the next due time, but cannot take a poison candidate with limits.
+            has_suspect = bool(self._sql.find_poison_candidates(connection, scan.where, 1))
+            return self._sweep(scan, ClaimResult(claims=(), has_poison_candidates=has_suspect))
         locked = self._lock_keys(scan)
         capacity = Capacity(request.limit, {key: limiter.available for key, limiter in locked.limiters.items()})
         self._keep_heads(scan, capacity, locked.now)
