@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import compress
 from typing import Any, TypeAlias
 
@@ -160,7 +160,7 @@ class Purger:
                 if oldest := await self._read(query.where(~_has_just_released(runs.c.parent, now)).limit(1)):
                     break
             if cohort.is_default and cohort.state in _BATCH_STATES:
-                is_kept = or_(is_batch_needed(), has_needed_member(), _has_just_released(batches.c.filler_id, now))
+                is_kept = or_(is_batch_needed(), self._has_needed_member, _has_just_released(batches.c.filler_id, now))
                 query = select(batches.c.ended_at).where(*self._is_old_batch(cohort, now), ~is_kept)
                 oldest = [*oldest, *await self._read(query.order_by(batches.c.ended_at).limit(1))]
             delays += [cohort.cutoff(now) - finished_at for (finished_at,) in oldest]
@@ -224,9 +224,11 @@ class Purger:
             yield
 
     def _select_runs(self, column: Column[Any], *conditions: ColumnElement[bool]) -> Select[Any]:
-        """Select a column of finished runs outside batches, in index order."""
+        """Select a column of one cohort's runs, or the `retention` of several cohorts, in index order."""
         query = select(column).where(runs.c.namespace == self._context.namespace, runs.c.batch.is_(None), *conditions)
-        query = query.order_by(runs.c.retention, runs.c.state, runs.c.finished_at)
+        if column is runs.c.retention or self._context.dialect.orders_by_null_columns:
+            query = query.order_by(runs.c.retention, runs.c.state)
+        query = query.order_by(runs.c.finished_at)
         hinted: Select[Any] = self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")
         return hinted
 
@@ -281,6 +283,10 @@ class Purger:
             self._sweeps.setdefault(cohort, self._sweep_runs(cohort, now))
             yield
 
+    @cached_property
+    def _has_needed_member(self) -> ColumnElement[bool]:
+        return has_needed_member(self._context)
+
     def _is_old_batch(self, cohort: _Cohort, now: datetime) -> Conditions:
         return (
             batches.c.namespace == self._context.namespace,
@@ -315,7 +321,7 @@ class Purger:
         query = select(batches.c.id).where(*is_old, ~is_batch_needed()).with_for_update(skip_locked=True, of=batches)
         if not begun:
             # This check reads every member, so it happens once per batch, and for few batches at a time.
-            query = query.where(~has_needed_member())
+            query = query.where(~self._has_needed_member)
             last = connection.scalar(_select_nth(runs.c.batch, self._limit), {"ids": pending[:MAX_BATCHES]})
             size = MAX_BATCHES if last is None else pending.index(last) + 1
             begun, pending = pending[:size], pending[size:]

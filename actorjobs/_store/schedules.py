@@ -29,7 +29,6 @@ from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, Tic
 from actorjobs._store.schema.bulk import update_rows
 from actorjobs._store.schema.tables import runs, schedules, workers
 from actorjobs._store.sql.rows import (
-    SUMMARY_COLUMNS,
     Row,
     parse_envelope,
     parse_worker_metadata,
@@ -360,7 +359,7 @@ class ScheduleStore(Repository):
     def _cancel(self, connection: Connection, run_ids: Sequence[str], now: datetime) -> list[RunSummary]:
         if not run_ids:
             return []
-        columns = runs.c[*SUMMARY_COLUMNS, "available_at"]
+        columns = runs.c[changes.CANCEL_COLUMNS]
         query = select(*columns).where(runs.c.id.in_(run_ids)).order_by(runs.c.id)
         rows = connection.execute(query.with_for_update()).mappings().all()
         changed = changes.cancel(connection, rows, now, "superseded by the schedule's next run", None)

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Table, func, literal, literal_column, select
+from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, literal, literal_column, select
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
@@ -57,6 +57,11 @@ class Dialect(ABC):
     """Whether the store's connections can be a `PipelinedConnection`."""
     may_have_local_locks = False
     """Whether the server may be in a cluster that replicates writes but not locks, such as Galera."""
+    orders_by_null_columns = True
+    """Whether an `ORDER BY` lists the index columns that are restricted to `NULL`.
+
+    PostgreSQL sorts all matching rows if they are omitted, and MariaDB if they are listed.
+    """
     syntax: SqlSyntax
     """The SQL fragments for statements that are shared between databases."""
     max_insert_size: int | None = None
@@ -240,7 +245,7 @@ class Dialect(ABC):
         sums = {name: table.c[name] + new.excluded[name] for name in counts}
         return new.on_conflict_do_update(index_elements=list(table.primary_key), set_=sums)
 
-    def index_hint(self, query: Any, table: Table, index: str) -> Any:
+    def index_hint(self, query: Any, table: FromClause, index: str) -> Any:
         """Add an index hint to the query, if this database's planner needs one."""
         return query
 

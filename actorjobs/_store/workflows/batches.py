@@ -497,7 +497,10 @@ See `ContextInternals.next_batch_key`.
 _IS_CLOSED = or_(batches.c.sealed_at.is_not(None), batches.c.canceled_at.is_not(None), _IS_ABANDONED)
 _IS_BUSY = or_(
     _has_runs([RunState.QUEUED, RunState.RETRYING, RunState.RUNNING]),
-    exists().where(_inner.c.parent == batches.c.id, _inner.c.ended_at.is_(None)),
+    # The index has `state` but not `ended_at`, for which MySQL may scan the table.
+    exists().where(
+        _inner.c.parent == batches.c.id, _inner.c.state.in_([BatchState.OPEN.value, BatchState.RUNNING.value])
+    ),
 )
 _HAS_FAILED = or_(
     batches.c.canceled_at.is_not(None),
@@ -800,11 +803,14 @@ def _shared_runs(context: StoreContext, tenant: str) -> Any:
     return query.where(runs.c.namespace == context.namespace, runs.c.tenant == tenant, is_unsuccessful, is_shared)
 
 
-def _has_outside_dependent() -> ColumnElement[bool]:
-    """Build the SQL condition that the dependent in a row of `dependencies` is a run outside a batch."""
+def _has_outside_dependent(depends_on_id: ColumnElement[str]) -> ColumnElement[bool]:
+    """Build the SQL condition that a run outside a batch depends on an ID."""
     dependent = runs.alias("dependent")
     elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in([_BATCH_TEXT, *_CALLBACK_BATCHES]))
-    return exists().where(dependent.c.id == dependencies.c.dependent_id, elsewhere).correlate(dependencies, batches)
+    query = select(dependent.c.id).join(dependencies, dependencies.c.dependent_id == dependent.c.id)
+    query = query.where(dependencies.c.depends_on_id == depends_on_id, elsewhere)
+    # With EXISTS, the planners may read all dependencies for each batch.
+    return query.correlate_except(dependent, dependencies).limit(1).scalar_subquery().is_not(None)
 
 
 @cache
@@ -813,19 +819,16 @@ def is_batch_needed() -> ColumnElement[bool]:
     parent = batches.alias("around")
     return or_(
         exists().where(parent.c.id == batches.c.parent),
-        exists().where(dependencies.c.depends_on_id == batches.c.id, _has_outside_dependent()),
+        _has_outside_dependent(batches.c.id),
         is_active_parent(batches.c.filler_id, batches.c.created_at),
     )
 
 
-@cache
-def has_needed_member() -> ColumnElement[bool]:
+def has_needed_member(context: StoreContext) -> ColumnElement[bool]:
     """Build the SQL condition that a run in a batch holds a key, or that an outside run needs it."""
     member = runs.alias("member")
-    batch_values = [_BATCH_TEXT, *_CALLBACK_BATCHES]
-    is_on_member = member.c.batch.in_(batch_values), dependencies.c.depends_on_id == member.c.id
-    awaited = select(member.c.id).where(is_awaited(member.c.id) | is_holding(member)).limit(1)
-    return or_(
-        exists().where(*is_on_member, _has_outside_dependent()),
-        *(awaited.where(member.c.batch == value).scalar_subquery().is_not(None) for value in batch_values),
-    )
+    is_needed = or_(is_awaited(member.c.id), is_holding(member), _has_outside_dependent(member.c.id))
+    # If most runs are in no batch, MySQL overestimates the size of a batch and would scan the table.
+    query = context.dialect.index_hint(select(member.c.id).where(is_needed).limit(1), member, "actorjobs_runs_batch")
+    values = (_BATCH_TEXT, *_CALLBACK_BATCHES)
+    return or_(*(query.where(member.c.batch == value).scalar_subquery().is_not(None) for value in values))

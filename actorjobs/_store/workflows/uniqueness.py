@@ -181,9 +181,12 @@ def reinstate_superseded(connection: Connection, withdrawn: Sequence[Row]) -> li
         The rows of `withdrawn`, without the batches that they had taken over.
     """
     ids = [row["id"] for row in withdrawn if row["state"] in WAITING and row.get("uniqueness_config", True)]
-    is_superseded = as_indexed(RUNNING_SQL), among(runs.c.replayed_as, ids)
+    if not ids:
+        return list(withdrawn)
+    in_namespace = runs.c.namespace == withdrawn[0]["namespace"]  # MySQL's indexes on the state start with it.
+    is_superseded = in_namespace, as_indexed(RUNNING_SQL), among(runs.c.replayed_as, ids)
     # Find the runs before locking them, because MySQL locks every row that it scans.
-    found = connection.scalars(select(runs.c.id).where(*is_superseded)).all() if ids else ()
+    found = connection.scalars(select(runs.c.id).where(*is_superseded)).all()
     return _reinstate(connection, lock_rows(connection, select(runs).where(*is_superseded), found), withdrawn)
 
 

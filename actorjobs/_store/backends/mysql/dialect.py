@@ -19,7 +19,7 @@ from operator import itemgetter
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Table, TextClause, func, text
+from sqlalchemy import ColumnElement, Connection, FromClause, Table, TextClause, func, text
 from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
@@ -105,6 +105,7 @@ class MysqlDialect(Dialect):
 
     syntax = SYNTAX
     may_have_local_locks = True
+    orders_by_null_columns = False
 
     def add_runs(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
@@ -226,7 +227,7 @@ class MysqlDialect(Dialect):
         new = mysql.insert(table)
         return new.on_duplicate_key_update({name: table.c[name] + new.inserted[name] for name in counts})
 
-    def index_hint(self, query: Any, table: Table, index: str) -> Any:
+    def index_hint(self, query: Any, table: FromClause, index: str) -> Any:
         return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
 
     def needs_locking_reads(self, connection: Connection) -> bool:
