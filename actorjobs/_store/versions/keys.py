@@ -176,7 +176,10 @@ def _recompute_digests(context: StoreContext, new: Sequence[NewRun], now: Callab
         _set_hash(row, compute_unique_digest(job, config, *arguments))
         if envelope.version > 1:
             continue
-        complete = payload_digest({**config, "optional": None}, *arguments)
+        try:
+            complete = payload_digest({**config, "optional": None}, *arguments)
+        except InvalidOption:  # Only the upcast supplies a compared field, so there is no legacy digest.
+            continue
         if not row["unique_digest"].startswith(complete):
             legacy.append(digest_at(complete, config, now() if config.get("period") else EPOCH) or "")
     prefix = version_prefix(_key_version(context, first))

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+import actorjobs as aj
+from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.records import UnblockResult
@@ -37,6 +39,18 @@ async def advance_batches(store: Store, *batch_ids: str) -> None:
 
 
 class Waiting(StoreFixtures):
+    async def test_upcast_can_supply_the_unique_field_of_a_link(self, store: Store) -> None:
+        @aj.job("suite:link", version=2, upcast=lambda payload, version: {"n": 0, **payload})
+        async def upgraded(n: int) -> None: ...
+
+        first = await taken(store)
+        rule = aj.Unique(by=("n",)).to_json()
+        link = after(first.run_id, input_fields=("n",), job="suite:link", payload={}, unique=rule)
+        await accepted(store, link, after(first.run_id))
+        store.cipher.jobs[link.job] = get_definition(upgraded)
+        await end(store, first, result="{}")
+        assert count_by_queue(await unblock(store, first.run_id)) == {"suite": 2}
+
     @pytest.mark.core
     async def test_dependent_starts_once_after_last_dependency(self, store: Store, peer: Store) -> None:
         first = await taken(store)
