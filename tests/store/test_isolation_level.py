@@ -8,13 +8,16 @@ from typing import Any
 
 import asyncpg
 import pytest
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, NullPool, text
 from sqlalchemy.engine import make_url
 
+from actorjobs._jobs import Unique
 from actorjobs._store import Store
 from actorjobs._store.sql import pooled
 from actorjobs.errors import StoreUnavailable
-from tests.store.databases import Stores, create_database, drop_database
+from tests.store.conformance.features.uniqueness import unique
+from tests.store.conformance.support import accepted, end, take
+from tests.store.databases import Stores, admin_engine, create_database, drop_database
 from tests.store.test_pgbouncer import pgbouncer, render_url
 
 POSTGRES_LEVEL = "SELECT current_setting('transaction_isolation')"
@@ -87,3 +90,16 @@ async def test_a_serialization_failure_is_not_reported_as_an_outage(
     monkeypatch.setattr(pooled, "RETRIES", 2)
     with pytest.raises(StoreUnavailable, match="rolled back a transaction after a serialization failure"):
         await store_levels(await stores.opened(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")
+
+
+async def test_debounce_ignores_a_duplicate_that_ran_after_the_snapshot(postgres_url: str, stores: Stores) -> None:
+    store = await stores.made(postgres_url)
+    await store.open()
+    rule = Unique(while_="queued", on_conflict="replace")
+    await accepted(store, unique(rule))
+    async with admin_engine(postgres_url, isolation_level="REPEATABLE READ", poolclass=NullPool).begin() as tx:
+        await tx.execute(text("SELECT count(*) FROM actorjobs_runs"))
+        [claim] = await take(store)
+        await end(store, claim)
+        [result] = await store.dispatches.insert_all([unique(rule)], tx)
+    assert not result.existing

@@ -26,6 +26,7 @@ from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
+from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, fence_conditions, finished_digest, record_events
 from actorjobs._store.limits.positions import pin
 from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_rows, update_rows, update_runs
@@ -75,15 +76,17 @@ def lock_started_duplicates(
     A run reacquires its unique key when it is retried. If it did so while a newer run
     was being inserted, the two transactions would deadlock. Until the new runs are
     `inserted`, the waiting duplicates that they would replace are included, so that all
-    runs are locked in one order.
+    runs are locked in one order. A caller's transaction omits them, because it would be
+    rolled back for locking a run that has started since its snapshot.
     """
     queued = [run for run in new if is_unique_while_queued(run[0])]
     if not queued:
         return []
+    includes_waiting = not inserted and STORE_CONNECTION in connection.info
     lookups: list[Lookup] = []
     for envelope, row in queued:
         prefix = row["unique_digest"].removesuffix("q")
-        replaces = not inserted and Unique.from_json(envelope.unique).on_conflict == "replace"
+        replaces = includes_waiting and Unique.from_json(envelope.unique).on_conflict == "replace"
         lookups.append((envelope, f"{prefix}0", f"{prefix}q" if replaces else f"{prefix}g"))
     found = fetch_in_ranges(context, connection, "unique_digest", lookups, KEY_COLUMNS, lock=True, latest=inserted)
     return [(row, run) for run, rows in zip(queued, found, strict=True) for row in rows]
