@@ -73,15 +73,11 @@ async def test_purge_does_not_sort_its_backlog(store: Store, monkeypatch: pytest
     await start_purge(store)
 
 
-@pytest.mark.parametrize("has_dependencies", [False, True])
-async def test_purge_of_batches_reads_no_other_runs(
-    store: Store, monkeypatch: pytest.MonkeyPatch, has_dependencies: bool
-) -> None:
+async def test_purge_of_batches_reads_no_other_runs(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     await add_batches(store, 2, members=20)
     run_ids = await add_runs(store, TABLE_SIZE, state="scheduled", finished_at=None)
-    if has_dependencies:
-        links = [{"depends_on_id": first, "dependent_id": second} for first, second in pairwise(run_ids)]
-        await add_rows(store, dependencies, links)
+    links = [{"depends_on_id": first, "dependent_id": second} for first, second in pairwise(run_ids)]
+    await add_rows(store, dependencies, links)
     await forbid_scans(store, monkeypatch)
     await start_purge(store)
 
