@@ -6,16 +6,17 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 import pytest
-from sqlalchemy import delete, select
+from sqlalchemy import NullPool, delete, select, text
 
 import actorjobs as aj
+from actorjobs._model.journal import Entry
 from actorjobs._model.run import Outcome
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import limit_keys
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
 from tests.store.conformance.support import end, envelope
-from tests.store.databases import opening
+from tests.store.databases import admin_engine, create_database, drop_database, opening
 
 
 @pytest.fixture
@@ -54,6 +55,37 @@ async def test_rate_limit_keeps_similar_keys_apart(store: Store) -> None:
     await accepted(store, *(envelope(payload={"customer_id": value}) for value in values * 2))
     assert len(await claim_runs(store)) == len(values)
     assert await claim_runs(store) == []
+
+
+async def test_keys_and_results_do_not_depend_on_the_default_character_set(mariadb_server: str) -> None:
+    url = await create_database(mariadb_server)
+    try:
+        async with admin_engine(url, poolclass=NullPool).begin() as connection:
+            await connection.execute(text("ALTER DATABASE CHARACTER SET latin1"))
+        async with opening(url) as open_store:
+            store = await open_store("default", VirtualClock())
+            await set_limits(store, aj.Rate(1, per=60, by="customer_id"), aj.Ordered(by="customer_id", key="order"))
+            await store.dispatches.insert([envelope(payload={"customer_id": value}) for value in "жя😀" * 2])
+            claims = await claim_runs(store)
+            assert len(claims) == 3
+            for claim in claims:
+                await store.journal.save([(claim.fence, Entry("шаг", "step", "done", result='"😀"'))])
+                [snapshot] = await store.journal.load([claim.fence])
+                assert [(entry.name, entry.result) for entry in snapshot.entries] == [("шаг", '"😀"')]
+                await end(store, claim, result='"😀"')
+                assert (await store.runs.get(claim.run_id)).result == "😀"
+            assert await claim_runs(store) == []
+    finally:
+        await drop_database(mariadb_server, url)
+
+
+async def test_zero_date_does_not_block_its_partition(mariadb_url: str) -> None:
+    async with opening(mariadb_url) as open_store:
+        store = await set_limits(await open_store("default", VirtualClock()), aj.Concurrency(3, key="api"))
+        _, *healthy = await accepted(store, envelope(), envelope(), envelope())
+        async with store.engine.begin() as connection:
+            await connection.execute(text("UPDATE IGNORE actorjobs_runs SET available_at = 0 ORDER BY id LIMIT 1"))
+        assert {claim.run_id for claim in await claim_runs(store)}.issuperset(healthy)
 
 
 async def test_concurrency_limit_holds_after_its_row_is_deleted(store: Store) -> None:

@@ -327,7 +327,10 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             values = {**where, "most": SCAN_BATCH_SIZE}
             for number, after in reached.items():
                 values |= {f"each_after_{number}": after, f"each_before_{number}": where["each_before"]}
-            rows = sorted(map(tuple[Any, ...], self._fetch(connection, queries, values)))
+            rows = sorted(  # The driver returns the zero date of a corrupt run as text.
+                (number, key, self._syntax.to_datetime(available_at), run_id)
+                for number, key, available_at, run_id in self._fetch(connection, queries, values)
+            )
             for (_state, key), group in groupby(rows, key=itemgetter(0, 1)):
                 run_id = read_id(next(group)[-1])
                 first_runs[key] = min(run_id, first_runs.get(key, run_id))

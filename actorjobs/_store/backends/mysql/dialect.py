@@ -60,15 +60,15 @@ SYNTAX = SqlSyntax(
     in_ids="id IN :ids",
     id_text=sql.ID_TEXT,
     version="""CAST(JSON_UNQUOTE(JSON_EXTRACT(:versions, CONCAT('$."', job, '"'))) AS SIGNED)""",
-    add_keys="""
+    add_keys=f"""
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
-SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) PATH '$')) new
+SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) {sql.UTF8} PATH '$')) new
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
     # `used_at` always advances, because a cluster does not replicate an unchanged row.
-    save_keys="""
+    save_keys=f"""
 INSERT INTO actorjobs_limit_keys (name, namespace, state, used_at)
 SELECT new.name, :ns, new.state, :at
-FROM JSON_TABLE(:states, '$[*]' COLUMNS (name varchar(128) PATH '$[0]', state longtext PATH '$[1]')) new
+FROM JSON_TABLE(:states, '$[*]' COLUMNS (name varchar(128) {sql.UTF8} PATH '$[0]', state longtext PATH '$[1]')) new
 ON DUPLICATE KEY UPDATE state = new.state, used_at = greatest(:at, used_at + INTERVAL 1 MICROSECOND)""",
     pack=list,
     pack_ids=lambda ids: list(map(to_bytes, ids)),

@@ -23,6 +23,8 @@ from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
 ID_TEXT = MysqlSchema.id_text.format("id")
 _TO_BYTES = "UNHEX(REPLACE({}, '-', ''))"
 """A template that converts an ID from JSON, which cannot hold bytes."""
+UTF8 = "CHARACTER SET utf8mb4"
+"""A clause for the text columns of JSON_TABLE, to which MariaDB gives the database's character set."""
 
 PRIORITIES = range(9, -1, -1)
 WAITING_STATES = ("scheduled", "queued", "retrying")
@@ -96,7 +98,8 @@ WHERE id IN ({{}})
 
 SET_KEYS = f"""
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (run_id varchar(36) PATH '$.id',
-    new_partition_key varchar(500) PATH '$.partition_key', new_order_key varchar(132) PATH '$.order_key')) d
+    new_partition_key varchar(500) {UTF8} PATH '$.partition_key',
+    new_order_key varchar(132) {UTF8} PATH '$.order_key')) d
   STRAIGHT_JOIN actorjobs_runs FORCE INDEX (PRIMARY) ON id = {_TO_BYTES.format("d.run_id")}
 SET"""
 
@@ -113,12 +116,12 @@ VALUES """
 END_ATTEMPT_ROW = f"({FROM_DIGITS}, {', '.join(['%s'] * 8)}, {FROM_DIGITS}, {FROM_DIGITS}, %s)"
 
 _STEP_TYPES = {
-    **dict.fromkeys(STEP_COLUMNS, "longtext"),
+    **dict.fromkeys(STEP_COLUMNS, f"longtext {UTF8}"),
     **dict.fromkeys(("seq", "failures", "attempt"), "int"),
     **dict.fromkeys(("due_at", "started_at"), "datetime(6)"),
     **dict.fromkeys(("run_id", "other_run"), "varchar(36)"),
-    "owner": "varchar(64)",
-    "name": "varchar(255)",
+    "owner": f"varchar(64) {UTF8}",
+    "name": f"varchar(255) {UTF8}",
 }
 _STEP_FIELDS = ", ".join(f"{name} {kind} PATH '$.{name}'" for name, kind in _STEP_TYPES.items())
 _STEP_VALUES = {name: f"d.{name}" for name in STEP_COLUMNS} | {"other_run": _TO_BYTES.format("d.other_run")}
@@ -154,10 +157,12 @@ SELECT run_id, name, attempt, seq FROM actorjobs_steps WHERE run_id IN ({ids}) A
 SETTLE = f"""
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     run_id varchar(36) PATH '$.run_id', state varchar(16) PATH '$.state', failures int PATH '$.failures',
-    lost_attempts int PATH '$.lost_attempts', result longtext PATH '$.result', reason longtext PATH '$.reason',
+    lost_attempts int PATH '$.lost_attempts',
+    result longtext {UTF8} PATH '$.result', reason longtext {UTF8} PATH '$.reason',
     attempted_at datetime(6) PATH '$.attempted_at', available_at datetime(6) PATH '$.available_at',
     ended_at datetime(6) PATH '$.ended_at', is_finished int PATH '$.is_finished',
-    actor varchar(160) PATH '$.actor', span_id varchar(16) PATH '$.span_id', trace_id varchar(32) PATH '$.trace_id',
+    actor varchar(160) {UTF8} PATH '$.actor',
+    span_id varchar(16) PATH '$.span_id', trace_id varchar(32) PATH '$.trace_id',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = {_TO_BYTES.format("d.run_id")}
 SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
