@@ -56,6 +56,8 @@ EXIT_TIMEOUT = 0.5
 GC_THRESHOLD = 10_000
 """The number of allocations that triggers a young-generation garbage collection."""
 RESCUE_CHECK_INTERVAL = 0.5
+MAX_PURGE_WAIT = 30.0
+"""The seconds for which a purge may delay the exit of a burst worker."""
 IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
 OVER_MEMORY = b"m"
@@ -223,6 +225,7 @@ class _WorkerProcess:
         self._is_draining = False
         self._notifier = notifier
         self._lease: Lease | None = None
+        self._purge_deadline = math.inf
         self._hung_since = math.inf
 
     async def run(self, parent_pipe: int | None) -> int:
@@ -349,7 +352,16 @@ class _WorkerProcess:
             self._hung_since = min(self._hung_since, time.monotonic())
             return time.monotonic() - self._hung_since >= self._grace
         self._hung_since = math.inf
-        return idle is None or (idle.is_idle and not idle.recheck())
+        return idle is None or (idle.is_idle and not idle.recheck() and not self._waits_for_purge())
+
+    def _waits_for_purge(self) -> bool:
+        """Let a purge finish. The next process would start over, and might never reach some records."""
+        worker = get_session(self._runtime).worker
+        purge = None if worker is None else worker.maintenance.periodics.get("retention")
+        if purge is None or not purge.is_calling:
+            return False
+        self._purge_deadline = min(self._purge_deadline, time.monotonic() + MAX_PURGE_WAIT)
+        return time.monotonic() < self._purge_deadline
 
     async def _log_backlog(self) -> None:
         backlog = await get_store(self._runtime).queues.backlog()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +24,14 @@ from tests.store.growth.history import AGE, add_batches, add_rows, add_runs, cou
 from tests.telemetry.support.measured import Measured
 
 DAY = 86400.0
+IDLE_APP = """
+import actorjobs as aj
+
+@aj.job("idle")
+async def idle() -> None: ...
+
+runtime = aj.Runtime(jobs=[idle], store={!r})
+"""
 
 
 def time_out(*_: Any) -> None:
@@ -145,3 +156,16 @@ async def test_worker_exports_overdue_retention(make_runtime: MakeRuntime, monke
         [worker] = await get_store(runtime).workers.list()
     assert worker.metadata is not None
     assert worker.metadata.retention["succeeded"] == 7 * DAY
+
+
+@pytest.mark.slow
+async def test_burst_worker_finishes_its_purge(sqlite_url: str, tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(IDLE_APP.format(sqlite_url))
+    async with aj.Runtime(jobs=[], store=sqlite_url).client() as runtime:
+        store = get_store(runtime)
+        for seconds in range(1, 21):
+            await add_runs(store, 1, retention=seconds)
+        command = sys.executable, "-m", "actorjobs", "worker", "app:runtime", "--burst"
+        worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path)
+        assert await worker.wait() == 0
+        assert await count_rows(store, runs) == 0
