@@ -39,6 +39,9 @@ REGRESSIONS = {
     "backlog in a former queue": "; ".join(
         ["stop", *(f"dispatch limited {number}" for number in range(40)), "release move_queue"]
     ),
+    "suspect in a former queue": (
+        "dispatch ordered 1 0 80; release move_queue; rollout; crash ordered; advance 81; crash ordered; advance 4"
+    ),
     "release that was only checked": (
         "outage link2; dispatch chain 1; release rename_field rename_jobs; rollout; release drop_aliases use_cents"
     ),
