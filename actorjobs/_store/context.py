@@ -28,7 +28,7 @@ from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import HOLDS, Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
-from actorjobs._store.schema.bulk import fetch_among, insert_rows, lock_rows
+from actorjobs._store.schema.bulk import delete_among, fetch_among, insert_rows, lock_rows
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -318,16 +318,18 @@ def delete_runs(connection: Connection, ids: Sequence[str], details: tuple[Colum
     Every deletion of a run must go through this function. `details` can omit the tables
     that have no rows for these runs.
     """
-    for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-        for statement in _build_deletes(details, combine=ADAPTERS[connection.dialect.name].binds_arrays):
-            connection.execute(statement, {"ids": list(ids[start : start + 5000])})
+    if not ADAPTERS[connection.dialect.name].binds_arrays:
+        for column in (*details, runs.c.id):
+            delete_among(connection, column, ids)
+    elif ids:
+        connection.execute(_build_combined_delete(details), {"ids": list(ids)})
 
 
 @cache
-def _build_deletes(details: tuple[Column[str], ...], *, combine: bool) -> Sequence[Executable]:
-    """Build the statements for `delete_runs`. PostgreSQL can combine them, so the IDs are sent once."""
-    *others, last = (delete(column.table).where(among(column)) for column in (*details, runs.c.id))
-    return [last.add_cte(*(statement.cte() for statement in others))] if combine else [*others, last]
+def _build_combined_delete(details: tuple[Column[str], ...]) -> Executable:
+    """Build PostgreSQL's single statement for `delete_runs`, so that the IDs are sent once."""
+    others = (delete(column.table).where(among(column)).cte() for column in details)
+    return delete(runs).where(among(runs.c.id)).add_cte(*others)
 
 
 def sanitize_text(text: str | None) -> str | None:

@@ -21,7 +21,6 @@ from sqlalchemy import (
     Connection,
     Executable,
     Select,
-    delete,
     exists,
     func,
     or_,
@@ -39,7 +38,8 @@ from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import PurgeResult
 from actorjobs._store.schema import tables
-from actorjobs._store.schema.columns import EPOCH, among
+from actorjobs._store.schema.bulk import delete_among, delete_rows
+from actorjobs._store.schema.columns import EPOCH, among, is_found, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, Conditions, as_indexed, batches, dependencies, limit_keys, runs
 from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
 from actorjobs._store.workflows.batches import callback_batch_ids, has_needed_member, is_batch_needed
@@ -189,15 +189,18 @@ class Purger:
         """Delete the rows of a table that meet the conditions."""
         conditions = (key.table.c.namespace == self._context.namespace, *conditions)
         query = select(key).where(*conditions)
+        if len(key.table.primary_key) == 1:  # Otherwise, the conditions supply the rest of the key.
+            conditions = (unindexed(*conditions),)
 
-        def delete_rows(keys: Sequence[Any], connection: Connection) -> int:
-            if lock:
-                keys = connection.scalars(query.where(key.in_(keys)).with_for_update(skip_locked=True)).all()
-            return connection.execute(delete(key.table).where(key.in_(keys), *conditions)).rowcount
+        def delete_found(keys: Sequence[Any], connection: Connection) -> int:
+            found = select(*key.table.primary_key).where(key.in_(keys), *conditions)
+            rows = connection.execute(found.with_for_update(skip_locked=True) if lock else found).mappings().all()
+            delete_rows(connection, key.table, rows)
+            return len(rows)
 
         # Find the rows before locking them, because MySQL locks every row that it scans.
         while keys := [row[0] for row in await self._read(query.limit(self._limit))]:
-            if not await self._context.database.write(partial(delete_rows, keys)) or len(keys) < self._limit:
+            if not await self._context.database.write(partial(delete_found, keys)) or len(keys) < self._limit:
                 break
             yield
 
@@ -258,7 +261,7 @@ class Purger:
         if not run_ids:
             return 0
         # Most tables have no rows in this range of IDs, and binding the IDs for each one would triple the cost.
-        probes = (_is_found(select(column).where(column.between(min(run_ids), max(run_ids)))) for column in RUN_DETAILS)
+        probes = (is_found(select(column).where(column.between(min(run_ids), max(run_ids)))) for column in RUN_DETAILS)
         if details := tuple(compress(RUN_DETAILS, connection.execute(select(*probes)).one())):
             overflows = (select(_select_nth(column, DETAIL_FACTOR * self._limit).subquery()) for column in details)
             if last := min(connection.scalars(union_all(*overflows), {"ids": list(run_ids)}), default=None):
@@ -296,12 +299,15 @@ class Purger:
 
     async def _sweep_batches(self, cohort: _Cohort, now: datetime) -> Sweep:
         is_old = self._is_old_batch(cohort, now)
-        end_times = select(batches.c.ended_at).where(*is_old).order_by(batches.c.ended_at)
+        *in_cohort, is_overdue = is_old  # Given two upper bounds, SQLite could read past the window.
+        ids = select(batches.c.id).where(*in_cohort)
+        ids = self._context.dialect.index_hint(ids, batches, "actorjobs_batches_ended")
+        end_times = ids.with_only_columns(batches.c.ended_at).where(is_overdue).order_by(batches.c.ended_at)
         has_deleted = True
         while has_deleted:  # Deleting a batch releases the batches in it.
             has_deleted = False
             async for in_window in self._split(end_times, batches.c.ended_at, EPOCH):
-                pending = sorted(row.id for row in await self._read(select(batches.c.id).where(*is_old, in_window)))
+                pending = sorted(row.id for row in await self._read(ids.where(in_window)))
                 begun: Sequence[str] = ()
                 while begun or pending:
                     work = partial(self._delete_batches, is_old, pending, begun)
@@ -318,11 +324,14 @@ class Purger:
         Returns:
             The number of deleted runs and batches, and the new `pending` and `begun`.
         """
-        query = select(batches.c.id).where(*is_old, ~is_batch_needed()).with_for_update(skip_locked=True, of=batches)
+        query = select(batches.c.id).where(unindexed(*is_old), ~is_batch_needed())
+        query = self._context.dialect.index_hint(query, batches, "PRIMARY")
+        query = query.with_for_update(skip_locked=True, of=batches)
         if not begun:
             # This check reads every member, so it happens once per batch, and for few batches at a time.
             query = query.where(~self._has_needed_member)
-            last = connection.scalar(_select_nth(runs.c.batch, self._limit), {"ids": pending[:MAX_BATCHES]})
+            nth = self._seek_members(_select_nth(runs.c.batch, self._limit))
+            last = connection.scalar(nth, {"ids": pending[:MAX_BATCHES]})
             size = MAX_BATCHES if last is None else pending.index(last) + 1
             begun, pending = pending[:size], pending[size:]
         begun = connection.scalars(query.where(among(batches.c.id, begun))).all()
@@ -330,30 +339,30 @@ class Purger:
             return 0, pending, ()
         values = [value for batch_id in begun for value in (batch_id, *callback_batch_ids(batch_id))]
         members = select(runs.c.id, _is_shared()).where(among(runs.c.batch, values)).limit(self._limit)
-        rows = connection.execute(self._context.dialect.index_hint(members, runs, "actorjobs_runs_batch")).all()
+        rows: Sequence[Any] = connection.execute(self._seek_members(members)).all()
         if shared := [run_id for run_id, is_shared in rows if is_shared]:
             connection.execute(update(runs).where(among(runs.c.id, shared)).values(batch=None))
         count = len(shared) + self._delete_runs(connection, [run_id for run_id, is_shared in rows if not is_shared])
         if count == self._limit or count < len(rows):
             return count, pending, begun
-        connection.execute(delete(dependencies).where(among(dependencies.c.dependent_id, begun)))
-        connection.execute(delete(batches).where(among(batches.c.id, begun)))
+        delete_among(connection, dependencies.c.dependent_id, begun)
+        delete_among(connection, batches.c.id, begun)
         return count + len(begun), pending, ()
+
+    def _seek_members(self, query: Any) -> Any:
+        # If the index covered the query, MariaDB and MySQL could scan all of it despite the hint.
+        query = query.where(unindexed(runs.c.namespace == self._context.namespace))
+        return self._context.dialect.index_hint(query, runs, "actorjobs_runs_batch")
 
 
 def _default_cohorts(keep: Periods) -> list[_Cohort]:
     return [_Cohort(state, seconds) for state, seconds in keep.items() if seconds is not None]
 
 
-def _is_found(query: Select[Any]) -> ColumnElement[bool]:
-    # With EXISTS, PostgreSQL may join the tables and read all of their rows.
-    return query.limit(1).scalar_subquery().is_not(None)
-
-
 @cache
 def _is_deletable() -> Conditions:
     # Only an operator may give up on a failed run that has dependents or holds a key.
-    has_dependents = _is_found(select(dependencies.c.depends_on_id).where(dependencies.c.depends_on_id == runs.c.id))
+    has_dependents = is_found(select(dependencies.c.depends_on_id).where(dependencies.c.depends_on_id == runs.c.id))
     return ~has_dependents, ~is_holding(), ~is_needed()
 
 
@@ -368,14 +377,14 @@ def _is_shared() -> ColumnElement[bool]:
     adopters = links.join(batches, batches.c.id == dependencies.c.dependent_id)
     dependents = links.join(dependent, dependent.c.id == dependencies.c.dependent_id)
     is_outside = func.coalesce(dependent.c.batch, "") != runs.c.batch
-    return or_(_is_found(adopters), _is_found(dependents.where(is_outside)), is_awaited(runs.c.id))
+    return or_(is_found(adopters), is_found(dependents.where(is_outside)), is_awaited(runs.c.id))
 
 
 def _has_just_released(parent_id: ColumnElement[str], now: datetime) -> ColumnElement[bool]:
     """Build the SQL condition that a parent may have needed a record until less than an hour ago."""
     parent = runs.alias("releaser")
     is_recent = func.coalesce(parent.c.finished_at, parent.c.continued_at) > now - timedelta(hours=1)
-    return _is_found(select(parent.c.id).where(parent.c.id == parent_id, is_recent))
+    return is_found(select(parent.c.id).where(parent.c.id == parent_id, is_recent))
 
 
 def _select_nth(column: Column[str], position: int) -> Select[Any]:

@@ -65,8 +65,8 @@ def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bo
     in_order = "/*!80000 queue, state, partition_key, */ priority, available_at"  # See `_IN_ORDER`.
     due = " UNION ALL ".join(
         f"""
-  SELECT q.name, (SELECT available_at {runs} AND {waiting} AND partition_key = '' AND priority = levels.priority
-    AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
+  SELECT q.name, (SELECT {syntax.lookup_hint} available_at {runs} AND {waiting} AND partition_key = ''
+    AND priority = levels.priority AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
   FROM actorjobs_queues q CROSS JOIN ({priorities}) levels WHERE {is_polled}"""
         for waiting in syntax.is_waiting
     )
@@ -120,16 +120,16 @@ def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
     """
     # A database that cannot seek would read all unpartitioned runs to apply this filter.
     only_partitioned = "" if syntax.seeks == "never" else "AND partition_key > ''"
-    return (
-        f"(SELECT partition_key {runs} {only_partitioned} ORDER BY {_IN_ORDER.format('DESC')} LIMIT 1 OFFSET {offset})"
-    )
+    return f"""(SELECT {syntax.lookup_hint} partition_key {runs} {only_partitioned}
+  ORDER BY {_IN_ORDER.format("DESC")} LIMIT 1 OFFSET {offset})"""
 
 
 def _partitions_cte(syntax: SqlSyntax, table: str, runs: str, queues: str) -> str:
     """Build a recursive CTE that lists each queue's partitions in descending order."""
     stop_cases = f"WHEN q.number = {MAX_POLLED_PARTITIONS} THEN '{_MORE}'"
     if syntax.seeks == "never":
-        first = f"(SELECT partition_key {runs} AND partition_key > '' ORDER BY {_IN_ORDER.format('')} LIMIT 1)"
+        first = f"""(SELECT {syntax.lookup_hint} partition_key {runs} AND partition_key > ''
+      ORDER BY {_IN_ORDER.format("")} LIMIT 1)"""
         stop_cases += f""" WHEN q.number = 1 AND {_last_partition_sql(syntax, runs, MAX_SCANNED_RUNS)} > ''
     THEN CASE WHEN q.found = {first} THEN '' ELSE '{_MORE}' END"""
     return f"""{table} (name, found, number) AS (

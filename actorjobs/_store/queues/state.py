@@ -179,18 +179,20 @@ class QueueStore(Repository):
         """
         context = self._context
 
-        def waiting(*columns: Any) -> Select[Any]:
-            query = select(*columns).where(runs.c.namespace == context.namespace, as_indexed(WAITING_SQL))
+        def from_index(*columns: Any) -> Select[Any]:
+            query = select(*columns).where(runs.c.namespace == context.namespace)
             hinted: Select[Any] = context.dialect.index_hint(query, runs, "actorjobs_runs_due")
             return hinted
 
         names: set[str] = set()
         last = ""
-        next_queue = waiting(runs.c.queue).where(runs.c.queue > bindparam("last")).order_by(runs.c.queue).limit(1)
+        next_queue = from_index(runs.c.queue).where(runs.c.queue > bindparam("last")).order_by(runs.c.queue).limit(1)
+        if context.dialect.syntax.seeks != "never":  # Without a partial index, this would read all finished runs.
+            next_queue = next_queue.where(as_indexed(WAITING_SQL))
         while (last := str(connection.execute(next_queue, {"last": last}).scalar() or "")) and last not in names:
             names.add(last)  # A corrupt name can repeat, which ends the loop and hides later names.
         names.update(map(str, connection.scalars(select(queues.c.name).where(queues.c.namespace == context.namespace))))
-        due = waiting(runs.c.queue, func.count()).group_by(runs.c.queue)
+        due = from_index(runs.c.queue, func.count()).where(as_indexed(WAITING_SQL)).group_by(runs.c.queue)
         due = due.where(runs.c.queue.in_(sorted(names)), runs.c.available_at <= context.now(connection))
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
         partitioned = due.where(runs.c.partition_key > "")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from sqlalchemy import ColumnElement, Connection, Insert, Table
+from sqlalchemy import Column, ColumnElement, Connection, Insert, Table
 
 from actorjobs._store.schema.columns import ADAPTERS, Values, among
 from actorjobs._store.schema.tables import runs
@@ -56,6 +56,12 @@ def update_runs(connection: Connection, values: Mapping[str, Values]) -> None:
 def delete_rows(connection: Connection, table: Table, matches: Iterable[Values]) -> None:
     """Delete the rows that have any of these combinations of values. See `Change`."""
     _write_rows(connection, table, ((match, {}) for match in matches))
+
+
+def delete_among(connection: Connection, column: Column[str], values: Sequence[str]) -> None:
+    """Delete the rows whose `column`, which must start an index, has one of these values."""
+    for start in range(0, len(values), MAX_LIST_SIZE):
+        ADAPTERS[connection.dialect.name].delete_among(connection, column, values[start : start + MAX_LIST_SIZE])
 
 
 def _write_rows(connection: Connection, table: Table, changes: Iterable[Change]) -> None:

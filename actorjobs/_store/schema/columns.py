@@ -16,9 +16,11 @@ from typing import Any, ClassVar, TypeAlias
 from sqlalchemy import (
     BigInteger,
     Boolean,
+    Column,
     ColumnElement,
     Connection,
     Dialect,
+    FromClause,
     FunctionElement,
     Insert,
     String,
@@ -27,6 +29,8 @@ from sqlalchemy import (
     and_,
     any_,
     bindparam,
+    false,
+    func,
 )
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import operators
@@ -142,6 +146,9 @@ class SchemaAdapter:
     def force_primary_key(self, query: Any, table: Table) -> Any:
         """Make a query use the primary key, if the database locks the entries that it scans."""
         return query
+
+    def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
+        connection.execute(column.table.delete().where(among(column, values)))
 
     def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
         connection.execute(statement, rows)
@@ -404,6 +411,28 @@ def id_text(column: ColumnElement[str]) -> ColumnElement[str]:
 def id_digits(column: ColumnElement[str]) -> ColumnElement[str]:
     """Convert an ID column to 32 lowercase hexadecimal digits."""
     return _IdDigits(column)
+
+
+def is_found(query: Any) -> ColumnElement[bool]:
+    """Build the condition that a query for a non-null column has a row.
+
+    With EXISTS, the planner may join the tables and read all of their rows.
+    """
+    found: ColumnElement[bool] = query.limit(1).scalar_subquery().is_not(None)
+    return found
+
+
+def unindexed(*conditions: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Combine conditions so that they filter rows, but the planner cannot choose an index for them."""
+    return func.coalesce(and_(*conditions), false())
+
+
+def force_index(query: Any, table: FromClause, index: str) -> Any:
+    """Make a correlated subquery use an index on a column that is usually NULL.
+
+    InnoDB's statistics count NULL as one value, so MySQL would scan the table for each outer row.
+    """
+    return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
 
 
 def has_short_id(column: ColumnElement[str], short_id: str) -> ColumnElement[bool]:

@@ -512,6 +512,9 @@ are being retried. `deleted_done` and `deleted_failed` count deleted runs that s
 contribute to the batch's progress.
 """
 
+IS_UNFINISHED_BATCH = batches.c.ended_at.is_(None) & text("actorjobs_batches.state IN ('open', 'running')")
+"""The condition that a batch has not finished. Without the states, a query would read all finished batches."""
+
 workers = Table(
     "actorjobs_workers",
     metadata,

@@ -55,6 +55,8 @@ class Dialect(ABC):
     """Whether the database can notify other processes of commits. If not, they poll."""
     has_pipelining = False
     """Whether the store's connections can be a `PipelinedConnection`."""
+    has_statistics = True
+    """Whether the planner knows how selective a condition is. If not, it prefers any index on the namespace."""
     may_have_local_locks = False
     """Whether the server may be in a cluster that replicates writes but not locks, such as Galera."""
     orders_by_null_columns = True

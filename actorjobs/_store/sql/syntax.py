@@ -42,6 +42,8 @@ class SqlSyntax:
     """The conditions that select waiting runs, one per range of the due-runs index."""
     seconds: str = "INTERVAL '{}' SECOND"
     """A template for an interval of `{}` seconds."""
+    lookup_hint: str = ""
+    """The optimizer hint that keeps a correlated subquery on runs from scanning the whole namespace."""
     as_text: str = "{}"
     """A template that makes the short string `{}` compatible with long text in a `UNION`."""
     concat: str = "{} || {}"

@@ -15,7 +15,7 @@ from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.overrides import move_settings
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import batches, runs, schedules
+from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, runs, schedules
 from actorjobs._store.sql.rows import parse_envelope
 from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
@@ -61,7 +61,7 @@ class JobStore(Repository):
         rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored))
         lists = [(f"schedule {row['name']}", f"[{row['envelope']}]") for row in rows]
         calls = ("then_calls", "catch_calls", "finally_calls")
-        is_unfinished = batches.c.namespace == context.namespace, batches.c.ended_at.is_(None)
+        is_unfinished = batches.c.namespace == context.namespace, IS_UNFINISHED_BATCH
         rows = context.fetch_all(connection, select(*batches.c["id", *calls]).where(*is_unfinished))
         lists += [(f"batch {row['id']}", row[name]) for row in rows for name in calls if row[name]]
         envelopes: list[tuple[str, Envelope]] = []

@@ -57,8 +57,8 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
-from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text
-from actorjobs._store.schema.tables import batches, dependencies, runs
+from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text, is_found, unindexed
+from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
 from actorjobs._store.workflows.graph import (
@@ -267,6 +267,7 @@ class BatchStore(Repository):
         """List the batches that have been open for longer than `seconds`."""
         now = await self._context.database.read(self._context.now)
         return await self._list(
+            batches.c.namespace == self._context.namespace,  # The index on the state starts with it.
             batches.c.state == BatchState.OPEN.value,
             batches.c.created_at < now - timedelta(seconds=seconds),
             limit=limit,
@@ -369,7 +370,10 @@ class BatchStore(Repository):
 
     @reads
     def _list(self, connection: Connection, *conditions: ColumnElement[bool], limit: int) -> Sequence[BatchInfo]:
-        query = select(batches).where(batches.c.namespace == self._context.namespace, *conditions)
+        in_namespace = batches.c.namespace == self._context.namespace
+        if not self._context.dialect.has_statistics:
+            in_namespace = unindexed(in_namespace)
+        query = select(batches).where(in_namespace, *conditions)
         rows = self._context.fetch_all(connection, query.order_by(batches.c.id.desc()).limit(limit))
         counts = _count_members(connection, [row["id"] for row in rows])
         return [_row_to_info(row, counts[row["id"]]) for row in rows]
@@ -588,7 +592,7 @@ def _find_stuck(connection: Connection, ids: set[str]) -> set[str]:
 
 _MAY_ADVANCE = (
     select(batches.c.id)
-    .where(batches.c.namespace == bindparam("namespace"), batches.c.ended_at.is_(None))
+    .where(batches.c.namespace == bindparam("namespace"), IS_UNFINISHED_BATCH)
     .where(
         or_(
             and_(_IS_CLOSED, not_(_IS_BUSY)),
@@ -818,7 +822,7 @@ def is_batch_needed() -> ColumnElement[bool]:
     """Build the SQL condition that its parent, its filler, or an outside run needs a batch."""
     parent = batches.alias("around")
     return or_(
-        exists().where(parent.c.id == batches.c.parent),
+        is_found(select(parent.c.id).where(parent.c.id == batches.c.parent)),
         _has_outside_dependent(batches.c.id),
         is_active_parent(batches.c.filler_id, batches.c.created_at),
     )

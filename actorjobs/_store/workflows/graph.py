@@ -24,7 +24,7 @@ from actorjobs._model.journal import (
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import among, force_index, is_found
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
     KEEPS_RESULT,
@@ -128,12 +128,11 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
     waiter = runs.alias("waiter")
     # Two failed runs that were waiting for each other must not keep each other forever.
     may_be_retried = (waits.c.state == KEEPS_RESULT) & (waiter.c.state != RunState.SUCCEEDED.value)
-    query = (
-        select(waits.c.run_id)
-        .join(waiter, waiter.c.id == waits.c.run_id)
-        .where(waits.c.awaited_id == run_id, or_(waiter.c.finished_at.is_(None), may_be_retried))
-    )
-    return query.limit(1).scalar_subquery().is_not(None)
+    may_read = or_(waiter.c.finished_at.is_(None), may_be_retried)
+    # With a join, MySQL may start from the runs and read all of them.
+    has_reader = is_found(select(waiter.c.id).where(waiter.c.id == waits.c.run_id, may_read))
+    query = select(waits.c.run_id).where(waits.c.awaited_id == run_id, has_reader)
+    return is_found(force_index(query, waits, "actorjobs_waits_awaited"))
 
 
 def is_needed() -> ColumnElement[bool]:

@@ -77,6 +77,7 @@ ON DUPLICATE KEY UPDATE state = new.state, used_at = greatest(:at, used_at + INT
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     index_hint="FORCE INDEX ({})",
+    lookup_hint="/*+ NO_RANGE_OPTIMIZATION(actorjobs_runs) */",
     as_text="{} COLLATE utf8mb4_bin",
     concat="CONCAT({}, {})",
     expands_lists=True,

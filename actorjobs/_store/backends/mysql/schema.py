@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 import orjson
-from sqlalchemy import BindParameter, ColumnElement, Connection, Dialect, Insert, Table, func
+from sqlalchemy import BindParameter, Column, ColumnElement, Connection, Dialect, Insert, Table, func
 from sqlalchemy.types import BINARY, TypeEngine
 
 from actorjobs._store.schema.columns import EARLIEST, HexBytes, LongText, SchemaAdapter, Values, to_bytes, to_digits
@@ -110,6 +110,10 @@ class MysqlSchema(SchemaAdapter):
 
     def force_primary_key(self, query: Any, table: Table) -> Any:
         return query.with_hint(table, "FORCE INDEX (PRIMARY)")
+
+    def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
+        # A single-table DELETE accepts no index hint, so it could scan the table.
+        self.write_rows(connection, column.table, [column.name], (), [(value,) for value in sorted(values)])
 
     def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
         if connection.dialect.driver == _OWN_DRIVER or len(rows) == 1:  # See `_BinaryFromDigits`.

@@ -166,6 +166,7 @@ class SqliteDialect(Dialect):
     """
 
     auto_migrate = True
+    has_statistics = False
     syntax = SYNTAX
     max_insert_size = 5_000
     insert_into = staticmethod(sqlite.insert)

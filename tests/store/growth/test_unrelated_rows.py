@@ -1,0 +1,111 @@
+"""Periodic work neither reads nor waits for rows that are unrelated to it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection, Engine, event, insert
+
+from actorjobs._model.run import new_id
+from actorjobs._store import Store
+from actorjobs._store.schema.tables import batches, dependencies, limit_keys, messages, runs, waits
+from actorjobs._store.workflows.batches import find_pending_actions
+from tests.store.conformance.retention import KEEP_NOTHING, purge
+from tests.store.growth.history import AGE, add_batches, add_rows, add_runs, count_rows
+
+SIZE = 2000
+SQLITE_STEPS_PER_ROW = 4
+POSTGRES_READS = "SELECT 1, pg_stat_get_xact_tuples_returned(oid) FROM pg_class WHERE relname ~ '^actorjobs_'"
+MYSQL_READS = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Handler_(read|icp_attempts)'"
+
+
+async def max_rows_read(work: Awaitable[object]) -> int:
+    """Return the largest number of rows that one statement of the work reads."""
+    counts: list[int] = []
+
+    def read_counter(connection: Connection) -> int:
+        cursor = connection.connection.cursor()
+        cursor.execute(POSTGRES_READS if connection.dialect.name == "postgresql" else MYSQL_READS)
+        return sum(int(row[1]) for row in cursor.fetchall())
+
+    def count_row() -> None:
+        counts[-1] += 1
+
+    def before(connection: Connection, *_: Any) -> None:
+        if connection.dialect.name == "sqlite":
+            counts.append(0)
+            driver: Any = connection.connection.driver_connection
+            driver.set_progress_handler(count_row, SQLITE_STEPS_PER_ROW)
+        else:
+            counts.append(-read_counter(connection))
+
+    def after(connection: Connection, *_: Any) -> None:
+        if connection.dialect.name != "sqlite":
+            counts[-1] += read_counter(connection)
+
+    event.listen(Engine, "before_cursor_execute", before)
+    event.listen(Engine, "after_cursor_execute", after)
+    try:
+        await work
+    finally:
+        event.remove(Engine, "before_cursor_execute", before)
+        event.remove(Engine, "after_cursor_execute", after)
+    return max(counts)
+
+
+async def add_history(store: Store) -> None:
+    old = await store.now() - AGE
+    await store.queues.declare(["idle", "old"])
+    await add_runs(store, SIZE)
+    ended = [{"id": new_id(), "ended_at": old + AGE * number / SIZE} for number in range(1, SIZE)]
+    await add_rows(store, batches, ended, name="old", state="succeeded", created_at=old, sealed_at=old)
+    await add_batches(store, 2, members=1)
+    await add_rows(store, dependencies, [{"depends_on_id": new_id(), "dependent_id": new_id()} for _ in range(SIZE)])
+    await add_rows(store, waits, [{"run_id": new_id()} for _ in range(SIZE)], name="w", source="m", state="message")
+    message = {"job": "old:job", "name": "m", "state": "received", "value": "1", "sent_at": old, "expires_at": old}
+    await add_rows(store, messages, [{"id": new_id(), "recipient_id": new_id()} for _ in range(SIZE)], **message)
+
+    def analyze(connection: Connection) -> None:
+        names = ", ".join(table.name for table in (runs, batches, dependencies, waits, messages))
+        if connection.dialect.name != "sqlite":  # Only servers collect statistics on their own.
+            connection.exec_driver_sql(f"ANALYZE {'TABLE' if connection.dialect.name == 'mysql' else ''} {names}")
+
+    await store._context.database.write(analyze)
+
+
+@pytest.mark.slow
+async def test_periodic_work_does_not_read_all_history(store: Store) -> None:
+    await add_history(store)
+    context = store._context
+    now = await store.now()
+    counts = {
+        "purge": await max_rows_read(store.retention.purge(KEEP_NOTHING, 3)),
+        "poll": await max_rows_read(store.queues.poll("worker", None)),
+        "sample the backlog": await max_rows_read(store.queues.ready()),
+        "list batches": await max_rows_read(store.batches.list(name=None, limit=5, cursor=None)),
+        "sweep batches": await max_rows_read(
+            context.database.write(lambda connection: find_pending_actions(connection, context.namespace, 10, now))
+        ),
+    }
+    assert {name: count for name, count in counts.items() if count > SIZE * 0.75} == {}
+
+
+async def test_purge_does_not_wait_for_uncommitted_rows(store: Store) -> None:
+    if store.has_one_writer:
+        pytest.skip("SQLite has no row locks.")
+    old = await store.now() - AGE
+    await add_runs(store, 20)
+    await add_batches(store, 20, members=3)
+    await add_rows(store, limit_keys, [{"name": f"key={number}"} for number in range(20)], used_at=old)
+    run = {"job": "new:job", "queue": "new", "priority": 5, "max_attempts": 1, "payload": "{}", "state": "queued"}
+    async with store.engine.connect() as connection:
+        for table, row in (
+            (runs, {**run, "id": new_id(), "inserted_at": old, "available_at": old}),
+            (batches, {"id": new_id(), "name": "new", "state": "open", "created_at": old}),
+            (limit_keys, {"name": "key=100", "used_at": old}),
+        ):
+            await connection.execute(insert(table).values(namespace=store._context.namespace, **row))
+        await purge(store, KEEP_NOTHING)
+    assert [await count_rows(store, table) for table in (runs, batches, limit_keys)] == [0, 0, 0]
