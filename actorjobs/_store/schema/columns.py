@@ -93,6 +93,8 @@ class SchemaAdapter:
 
     binds_arrays = False
     """Whether `among` binds one array instead of one parameter per value."""
+    index_hint = ""
+    """A template for the hint of `force_index`, if the planner needs one."""
     aware_drivers: tuple[str, ...] = ()
     """Drivers that return aware timestamps, which need no `read_timestamp`."""
     columns_query = ""
@@ -432,7 +434,10 @@ def force_index(query: Any, table: FromClause, index: str) -> Any:
 
     InnoDB's statistics count NULL as one value, so MySQL would scan the table for each outer row.
     """
-    return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
+    for name, adapter in ADAPTERS.items():
+        if adapter.index_hint:
+            query = query.with_hint(table, adapter.index_hint.format(index), name)
+    return query
 
 
 def has_short_id(column: ColumnElement[str], short_id: str) -> ColumnElement[bool]:

@@ -29,7 +29,7 @@ from actorjobs._store.backends.mysql import claims
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.inserts import DUPLICATE_ENTRY, Insertion, select_keys
-from actorjobs._store.backends.mysql.schema import MAX_STATEMENT_SIZE, from_naive, to_naive
+from actorjobs._store.backends.mysql.schema import MAX_STATEMENT_SIZE, MysqlSchema, from_naive, to_naive
 from actorjobs._store.schema.columns import read_id, to_bytes, to_digits
 from actorjobs._store.schema.tables import attempts
 from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys, json_path
@@ -76,7 +76,7 @@ ON DUPLICATE KEY UPDATE state = new.state, used_at = greatest(:at, used_at + INT
     lock_with_timeout="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
-    index_hint="FORCE INDEX ({})",
+    index_hint=MysqlSchema.index_hint,
     lookup_hint="/*+ NO_RANGE_OPTIMIZATION(actorjobs_runs) */",
     as_text="{} COLLATE utf8mb4_bin",
     concat="CONCAT({}, {})",
