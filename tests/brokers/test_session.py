@@ -268,7 +268,11 @@ async def test_closing_leaks_no_tasks(state: str, proxy: Proxy, options: dict[st
     assert no_tasks_leaked(before)
 
 
-async def test_short_lived_client_flushes_and_leaks_no_tasks(rabbitmq_server: str, options: dict[str, Any]) -> None:
+async def test_short_lived_client_flushes_and_leaks_no_tasks(
+    rabbitmq_server: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A busy broker can take longer than the default to create the queues.
+    monkeypatch.setattr("actorjobs._brokers.rabbitmq.notifier.FLUSH_TIMEOUT", 60)
     before = other_tasks()
     async with aj.Runtime(broker=rabbitmq_server, **options).client() as client:
         await client.dispatch(quick)

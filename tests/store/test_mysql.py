@@ -254,6 +254,7 @@ RUN_INDEXES = {
         *("namespace", "order_rank", "order_key"),
         *("order_at", "order_inserted_at", "insert_seq", "id"),
     ],
+    "actorjobs_runs_tenant": ["tenant", "id"],
     "actorjobs_runs_unique": ["namespace", "tenant", "job", "unique_digest"],
 }
 
