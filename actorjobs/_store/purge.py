@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from itertools import compress
 from typing import Any, TypeAlias
 
@@ -39,7 +39,7 @@ from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import PurgeResult
 from actorjobs._store.schema import tables
 from actorjobs._store.schema.bulk import delete_among, delete_rows
-from actorjobs._store.schema.columns import EPOCH, among, is_found, unindexed
+from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, Conditions, as_indexed, batches, dependencies, limit_keys, runs
 from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
 from actorjobs._store.workflows.batches import callback_batch_ids, has_needed_member, is_batch_needed
@@ -160,7 +160,7 @@ class Purger:
                 if oldest := await self._read(query.where(~_has_just_released(runs.c.parent, now)).limit(1)):
                     break
             if cohort.is_default and cohort.state in _BATCH_STATES:
-                is_kept = or_(is_batch_needed(), self._has_needed_member, _has_just_released(batches.c.filler_id, now))
+                is_kept = or_(is_batch_needed(), has_needed_member(), _has_just_released(batches.c.filler_id, now))
                 query = select(batches.c.ended_at).where(*self._is_old_batch(cohort, now), ~is_kept)
                 oldest = [*oldest, *await self._read(query.order_by(batches.c.ended_at).limit(1))]
             delays += [cohort.cutoff(now) - finished_at for (finished_at,) in oldest]
@@ -232,8 +232,7 @@ class Purger:
         if column is runs.c.retention or self._context.dialect.orders_by_null_columns:
             query = query.order_by(runs.c.retention, runs.c.state)
         query = query.order_by(runs.c.finished_at)
-        hinted: Select[Any] = self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")
-        return hinted
+        return force_index(query, runs, "actorjobs_runs_ended")
 
     async def _find_windows(self, cohort: _Cohort, now: datetime) -> AsyncIterator[Conditions]:
         retention = None if cohort.is_default else cohort.seconds
@@ -286,10 +285,6 @@ class Purger:
             self._sweeps.setdefault(cohort, self._sweep_runs(cohort, now))
             yield
 
-    @cached_property
-    def _has_needed_member(self) -> ColumnElement[bool]:
-        return has_needed_member(self._context)
-
     def _is_old_batch(self, cohort: _Cohort, now: datetime) -> Conditions:
         return (
             batches.c.namespace == self._context.namespace,
@@ -301,7 +296,7 @@ class Purger:
         is_old = self._is_old_batch(cohort, now)
         *in_cohort, is_overdue = is_old  # Given two upper bounds, SQLite could read past the window.
         ids = select(batches.c.id).where(*in_cohort)
-        ids = self._context.dialect.index_hint(ids, batches, "actorjobs_batches_ended")
+        ids = force_index(ids, batches, "actorjobs_batches_ended")
         end_times = ids.with_only_columns(batches.c.ended_at).where(is_overdue).order_by(batches.c.ended_at)
         has_deleted = True
         while has_deleted:  # Deleting a batch releases the batches in it.
@@ -325,11 +320,11 @@ class Purger:
             The number of deleted runs and batches, and the new `pending` and `begun`.
         """
         query = select(batches.c.id).where(unindexed(*is_old), ~is_batch_needed())
-        query = self._context.dialect.index_hint(query, batches, "PRIMARY")
+        query = force_index(query, batches, "PRIMARY")
         query = query.with_for_update(skip_locked=True, of=batches)
         if not begun:
             # This check reads every member, so it happens once per batch, and for few batches at a time.
-            query = query.where(~self._has_needed_member)
+            query = query.where(~has_needed_member())
             nth = self._seek_members(_select_nth(runs.c.batch, self._limit))
             last = connection.scalar(nth, {"ids": pending[:MAX_BATCHES]})
             size = MAX_BATCHES if last is None else pending.index(last) + 1
@@ -352,7 +347,7 @@ class Purger:
     def _seek_members(self, query: Any) -> Any:
         # If the index covered the query, MariaDB and MySQL could scan all of it despite the hint.
         query = query.where(unindexed(runs.c.namespace == self._context.namespace))
-        return self._context.dialect.index_hint(query, runs, "actorjobs_runs_batch")
+        return force_index(query, runs, "actorjobs_runs_batch")
 
 
 def _default_cohorts(keep: Periods) -> list[_Cohort]:

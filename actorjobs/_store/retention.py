@@ -17,6 +17,7 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.purge import Periods, Purger
 from actorjobs._store.records import PurgeResult, RunSummary
+from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import (
     WAITING_SQL,
     runs,
@@ -45,7 +46,7 @@ class Retention(Repository):
             .limit(limit)
             .with_for_update(skip_locked=True)
         )
-        query = self._context.dialect.index_hint(overdue, runs, "actorjobs_runs_expiring")
+        query = force_index(overdue, runs, "actorjobs_runs_expiring")
         rows = reinstate_superseded(connection, connection.execute(query).mappings().all())
         rows = reopen_superseded(connection, rows, now)
         ids = [row["id"] for row in rows]

@@ -27,7 +27,7 @@ from actorjobs._store.context import Repository, StoreContext, delete_runs, read
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunCounts, RunPage, RunSummary
-from actorjobs._store.schema.columns import among, has_short_id
+from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,
     LISTED_SQL,
@@ -228,7 +228,7 @@ class RunStore(Repository):
         The runs are in index order: by partition, priority and due time.
         """
         in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
-        query = self._context.dialect.index_hint(select(runs).where(*in_queue).limit(limit), runs, "actorjobs_runs_due")
+        query = force_index(select(runs).where(*in_queue).limit(limit), runs, "actorjobs_runs_due")
         return self._context.fetch_runs(connection, query)
 
     async def due_with_unknown_jobs(self, queue: str, jobs: Collection[str], limit: int) -> Sequence[Run]:
@@ -375,7 +375,7 @@ class RunStore(Repository):
                 summarized. A run is omitted if it is missing, finished or already being canceled.
         """
         query = select(*runs.c[changes.CANCEL_COLUMNS]).where(*_BY_IDS).order_by(runs.c.id).with_for_update()
-        query = self._context.dialect.index_hint(query, runs, "PRIMARY")
+        query = force_index(query, runs, "PRIMARY")
         rows = connection.execute(query, {"namespace": self._context.namespace, "ids": list(run_ids)}).mappings().all()
         changed = changes.cancel(
             connection, rows, self._context.now(connection), reason, by, force=force, single=single

@@ -14,7 +14,7 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
-from actorjobs._store.schema.columns import among, to_micros
+from actorjobs._store.schema.columns import among, force_index, to_micros
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, limit_keys, queues, runs
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import statement
@@ -70,8 +70,7 @@ class DepthStore(Repository):
         query = select(*columns).where(runs.c.namespace == context.namespace, runs.c.queue == queue)
         query = query.where(as_indexed(WAITING_SQL), runs.c.available_at <= context.now(connection))
         query = query.where(runs.c.partition_key < PARKED)
-        hinted: Select[Any] = context.dialect.index_hint(query, runs, "actorjobs_runs_due")
-        return hinted
+        return force_index(query, runs, "actorjobs_runs_due")
 
     def _read_capacity(self, connection: Connection, keys: set[str]) -> Counter[str]:
         """Return how many runs may start for each limited key, without locking it."""

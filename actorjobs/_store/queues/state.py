@@ -30,7 +30,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, sanitize_t
 from actorjobs._store.limits.overrides import row_to_setting
 from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot, build_poll_query
 from actorjobs._store.records import SOON_SECONDS, Backlog, PollResult, QueueCounts, QueueInfo
-from actorjobs._store.schema.columns import to_micros
+from actorjobs._store.schema.columns import force_index, to_micros
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
 from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.sql.scan_cursor import PRIORITIES, scan_cursor
@@ -181,8 +181,7 @@ class QueueStore(Repository):
 
         def from_index(*columns: Any) -> Select[Any]:
             query = select(*columns).where(runs.c.namespace == context.namespace)
-            hinted: Select[Any] = context.dialect.index_hint(query, runs, "actorjobs_runs_due")
-            return hinted
+            return force_index(query, runs, "actorjobs_runs_due")
 
         names: set[str] = set()
         last = ""
@@ -227,9 +226,7 @@ class QueueStore(Repository):
         """Count the runs in a state, by queue."""
         in_state = (runs.c.namespace == self._context.namespace, as_indexed(LISTED_SQL), runs.c.state == state.value)
         query = select(runs.c.queue, func.count()).where(*in_state, *conditions).group_by(runs.c.queue)
-        rows: Sequence[Any] = connection.execute(
-            self._context.dialect.index_hint(query, runs, "actorjobs_runs_listed")
-        ).all()
+        rows: Sequence[Any] = connection.execute(force_index(query, runs, "actorjobs_runs_listed")).all()
         return {str(row[0]): row[1] for row in rows}
 
     @reads

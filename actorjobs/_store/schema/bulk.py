@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from sqlalchemy import Column, ColumnElement, Connection, Insert, Table
 
-from actorjobs._store.schema.columns import ADAPTERS, Values, among
+from actorjobs._store.schema.columns import ADAPTERS, Values, among, force_index
 from actorjobs._store.schema.tables import runs
 
 MAX_LIST_SIZE = 5000
@@ -34,7 +34,7 @@ def lock_rows(connection: Connection, query: Any, ids: Iterable[str], *, shared:
     through any index but the primary key reverses that order, and can deadlock.
     """
     column = query.selected_columns.id
-    query = ADAPTERS[connection.dialect.name].force_primary_key(query, column.table)
+    query = force_index(query, column.table, "PRIMARY")
     return fetch_among(connection, query.order_by(column).with_for_update(read=shared), column, ids)
 
 

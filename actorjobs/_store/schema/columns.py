@@ -23,6 +23,7 @@ from sqlalchemy import (
     FromClause,
     FunctionElement,
     Insert,
+    Select,
     String,
     Table,
     Text,
@@ -104,9 +105,7 @@ class SchemaAdapter:
     and whether it has a default.
     """
     indexes_query = ""
-    """The catalog query for the valid unique indexes on all `actorjobs_` tables."""
-    all_indexes_query = ""
-    """The catalog query for the names of all valid indexes on those tables."""
+    """The catalog query for the valid indexes on those tables, with the columns `name` and `is_unique`."""
     type_families: Mapping[str, tuple[str, float | None]] = MappingProxyType({})
     """The family and capacity of each SQL type that has synonyms or wider variants.
 
@@ -144,10 +143,6 @@ class SchemaAdapter:
     def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
         """Return the function that converts a string to a parameter of `binary_type`."""
         return to_bytes
-
-    def force_primary_key(self, query: Any, table: Table) -> Any:
-        """Make a query use the primary key, if the database locks the entries that it scans."""
-        return query
 
     def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
         connection.execute(column.table.delete().where(among(column, values)))
@@ -429,10 +424,11 @@ def unindexed(*conditions: ColumnElement[bool]) -> ColumnElement[bool]:
     return func.coalesce(and_(*conditions), false())
 
 
-def force_index(query: Any, table: FromClause, index: str) -> Any:
-    """Make a correlated subquery use an index on a column that is usually NULL.
+def force_index(query: Select[Any], table: FromClause, index: str) -> Select[Any]:
+    """Make a query use an index on MySQL and MariaDB.
 
-    InnoDB's statistics count NULL as one value, so MySQL would scan the table for each outer row.
+    InnoDB locks every entry that it scans. Its statistics also count NULL as one value,
+    so the planner avoids an index on a column that is usually NULL.
     """
     for name, adapter in ADAPTERS.items():
         if adapter.index_hint:

@@ -35,7 +35,7 @@ class Catalog(NamedTuple):
 
 def read_catalog(connection: Connection) -> Catalog:
     adapter = ADAPTERS[connection.dialect.name]
-    indexes = f"SELECT NULL, i.*, NULL, NULL, NULL FROM ({adapter.indexes_query}) i"
+    indexes = f"SELECT NULL, name, NULL, NULL, NULL FROM ({adapter.indexes_query}) i WHERE is_unique"
     catalog = Catalog({}, set(), connection.dialect)
     for table, name, type_, is_nullable, has_default in connection.execute(
         text(f"{adapter.columns_query} UNION ALL {indexes}")
@@ -70,7 +70,7 @@ def _find_missing_indexes(present: set[str]) -> list[str]:
 
 def list_indexes(connection: Connection) -> set[str]:
     """Return the names of the indexes that queries can use."""
-    return set(connection.scalars(text(ADAPTERS[connection.dialect.name].all_indexes_query)))
+    return set(connection.scalars(text(ADAPTERS[connection.dialect.name].indexes_query)))
 
 
 def find_unbuilt_indexes(connection: Connection) -> list[Index]:

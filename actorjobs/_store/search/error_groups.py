@@ -12,7 +12,7 @@ from actorjobs._model.journal import Entry, decide_recovery
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.records import ErrorGroup
-from actorjobs._store.schema.columns import id_digits, max_id, min_id
+from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.statistics import floor
@@ -46,7 +46,7 @@ class ErrorGroups(Repository):
         for state in FAILING:
             query = select(name, count, min_id(runs.c.id), max_id(runs.c.id))
             query = query.where(*conditions, runs.c.state == state.value).group_by(name)
-            rows: Any = connection.execute(self._with_index_hint(query))
+            rows: Any = connection.execute(force_index(query, runs, "actorjobs_runs_listed"))
             for group, number, first, last in rows:
                 stats.setdefault(group, {})[state] = (number, first, last)
         largest = sorted(stats, key=lambda group: -sum(entry[0] for entry in stats[group].values()))[:MAX_GROUPS]
@@ -80,15 +80,12 @@ class ErrorGroups(Repository):
                 *conditions, runs.c.state == state.value
             )
             query = query.where(runs.c.error_group.is_not(None)).group_by(runs.c.error_group, time_prefix)
-            rows: Any = connection.execute(self._with_index_hint(query))
+            rows: Any = connection.execute(force_index(query, runs, "actorjobs_runs_listed"))
             for group, digits, number in rows:
                 at = floor(datetime.fromtimestamp((int(digits, 16) << 16) / 1000, UTC), HALF_AN_HOUR)
                 by_time = counts.setdefault(group, {})
                 by_time[at] = by_time.get(at, 0) + number
         return counts
-
-    def _with_index_hint(self, query: Any) -> Any:
-        return self._context.dialect.index_hint(query, runs, "actorjobs_runs_listed")
 
 
 def _find_resumable(connection: Connection, run_ids: Sequence[str]) -> set[str]:

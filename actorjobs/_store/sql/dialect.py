@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, literal, literal_column, select
+from sqlalchemy import ColumnElement, Connection, Table, func, literal, literal_column, select
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
@@ -246,10 +246,6 @@ class Dialect(ABC):
         new = self.insert_into(table)
         sums = {name: table.c[name] + new.excluded[name] for name in counts}
         return new.on_conflict_do_update(index_elements=list(table.primary_key), set_=sums)
-
-    def index_hint(self, query: Any, table: FromClause, index: str) -> Any:
-        """Add an index hint to the query, if this database's planner needs one."""
-        return query
 
     def needs_locking_reads(self, connection: Connection) -> bool:
         """Return `True` if only locking reads are sure to see the latest commits."""

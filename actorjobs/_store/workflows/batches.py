@@ -57,7 +57,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
-from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, id_text, is_found, unindexed
+from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, force_index, id_text, is_found, unindexed
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
@@ -813,8 +813,7 @@ def _has_outside_dependent(depends_on_id: ColumnElement[str]) -> ColumnElement[b
     elsewhere = or_(dependent.c.batch.is_(None), dependent.c.batch.not_in([_BATCH_TEXT, *_CALLBACK_BATCHES]))
     query = select(dependent.c.id).join(dependencies, dependencies.c.dependent_id == dependent.c.id)
     query = query.where(dependencies.c.depends_on_id == depends_on_id, elsewhere)
-    # With EXISTS, the planners may read all dependencies for each batch.
-    return query.correlate_except(dependent, dependencies).limit(1).scalar_subquery().is_not(None)
+    return is_found(query.correlate_except(dependent, dependencies))
 
 
 @cache
@@ -828,11 +827,12 @@ def is_batch_needed() -> ColumnElement[bool]:
     )
 
 
-def has_needed_member(context: StoreContext) -> ColumnElement[bool]:
+@cache
+def has_needed_member() -> ColumnElement[bool]:
     """Build the SQL condition that a run in a batch holds a key, or that an outside run needs it."""
     member = runs.alias("member")
     is_needed = or_(is_awaited(member.c.id), is_holding(member), _has_outside_dependent(member.c.id))
     # If most runs are in no batch, MySQL overestimates the size of a batch and would scan the table.
-    query = context.dialect.index_hint(select(member.c.id).where(is_needed).limit(1), member, "actorjobs_runs_batch")
+    query = force_index(select(member.c.id).where(is_needed), member, "actorjobs_runs_batch")
     values = (_BATCH_TEXT, *_CALLBACK_BATCHES)
-    return or_(*(query.where(member.c.batch == value).scalar_subquery().is_not(None) for value in values))
+    return or_(*(is_found(query.where(member.c.batch == value)) for value in values))

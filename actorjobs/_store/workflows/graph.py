@@ -119,8 +119,7 @@ def is_active_parent(parent_id: ColumnElement[str], created_at: ColumnElement[An
         .where(steps.c.run_id == parent_id, parent.c.state != RunState.SUCCEEDED.value)
         .where(or_(parent.c.continued_at.is_(None), parent.c.continued_at <= created_at))
     )
-    # Use a scalar subquery, because PostgreSQL may read all steps for an EXISTS.
-    return journal.limit(1).scalar_subquery().is_not(None)
+    return is_found(journal)
 
 
 def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
@@ -137,11 +136,10 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
 
 def is_needed() -> ColumnElement[bool]:
     """Build the SQL condition that another run still needs a run, which must not be deleted."""
-    # Scalar subqueries keep PostgreSQL from joining the tables, which would read all runs.
     other = runs.alias("related_runs")
 
     def exists(run_id: ColumnElement[str]) -> ColumnElement[bool]:
-        return select(other.c.id).where(other.c.id == run_id).scalar_subquery().is_not(None)
+        return is_found(select(other.c.id).where(other.c.id == run_id))
 
     dependent = (
         select(other.c.id)
@@ -149,7 +147,7 @@ def is_needed() -> ColumnElement[bool]:
         .where(dependencies.c.depends_on_id == runs.c.id)
     )
     has_succeeded = runs.c.state == RunState.SUCCEEDED.value
-    is_input = has_succeeded & dependent.limit(1).scalar_subquery().is_not(None)
+    is_input = has_succeeded & is_found(dependent)
     # A key stays with the original run, and reaches the last replay through all of the others.
     carries_key = runs.c.idempotency_key.is_not(None) | exists(runs.c.replay_of)
     leads_to_replay = ~has_succeeded & carries_key & exists(runs.c.replayed_as)
@@ -274,7 +272,7 @@ _RUNS = select(*runs.c["id", *_LINKS, "idempotency_key", "deduplication_key"])
 def has_role(roles: Collection[Role]) -> ColumnElement[bool]:
     """Build the SQL condition that an entry in a run's journal has one of these roles."""
     matches = steps.c.run_id == runs.c.id, steps.c.role.in_(sorted(role.value for role in roles))
-    return select(steps.c.name).where(*matches).limit(1).scalar_subquery().is_not(None)
+    return is_found(select(steps.c.name).where(*matches))
 
 
 def find_compensated_descendants(

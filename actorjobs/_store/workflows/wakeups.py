@@ -19,7 +19,7 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among, update_rows
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import among, force_index
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
 from actorjobs._store.workflows.graph import BATCH_SIZE
@@ -60,7 +60,7 @@ def lock_runs(
 ) -> tuple[dict[str, Row], set[str]]:
     """Lock these runs in ID order, and return their rows and the skipped IDs."""
     parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
-    query = context.dialect.index_hint(_LOCK[skip_locked], runs, "PRIMARY")
+    query = force_index(_LOCK[skip_locked], runs, "PRIMARY")
     rows = connection.execute(query, parameters).mappings() if run_ids else ()
     locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
     existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()

@@ -19,7 +19,7 @@ from operator import itemgetter
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, FromClause, Table, TextClause, func, text
+from sqlalchemy import ColumnElement, Connection, Table, TextClause, func, text
 from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
@@ -227,9 +227,6 @@ class MysqlDialect(Dialect):
     def upsert_counters(self, table: Table, counts: Sequence[str]) -> Any:
         new = mysql.insert(table)
         return new.on_duplicate_key_update({name: table.c[name] + new.inserted[name] for name in counts})
-
-    def index_hint(self, query: Any, table: FromClause, index: str) -> Any:
-        return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
 
     def needs_locking_reads(self, connection: Connection) -> bool:
         return IN_USER_TRANSACTION in connection.info  # The store's own transactions use READ COMMITTED.

@@ -52,8 +52,8 @@ class _BinaryFromDigits(BINARY):
 
 
 class MysqlSchema(SchemaAdapter):
-    # A user sees the columns of every table on which it has any privilege.
     index_hint = "FORCE INDEX ({})"
+    # A user sees the columns of every table on which it has any privilege.
     columns_query = """
         SELECT table_name, column_name, IF(column_type = 'datetime', 'datetime(0)', CAST(column_type AS CHAR)),
           is_nullable = 'YES',
@@ -61,10 +61,7 @@ class MysqlSchema(SchemaAdapter):
         FROM information_schema.columns
         WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_'"""
     indexes_query = """
-        SELECT index_name FROM information_schema.statistics
-        WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_' AND NOT non_unique"""
-    all_indexes_query = """
-        SELECT index_name FROM information_schema.statistics
+        SELECT index_name AS name, NOT non_unique AS is_unique FROM information_schema.statistics
         WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_'"""
     type_families = MappingProxyType(
         {
@@ -108,9 +105,6 @@ class MysqlSchema(SchemaAdapter):
 
     def binary_writer(self, dialect: Dialect) -> Callable[[str], Any]:
         return to_bytes if dialect.driver == _OWN_DRIVER else to_digits
-
-    def force_primary_key(self, query: Any, table: Table) -> Any:
-        return query.with_hint(table, "FORCE INDEX (PRIMARY)")
 
     def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
         # A single-table DELETE accepts no index hint, so it could scan the table.

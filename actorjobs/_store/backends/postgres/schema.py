@@ -32,11 +32,8 @@ class PostgresSchema(SchemaAdapter):
         WHERE starts_with(relname, 'actorjobs_') AND relkind IN ('r', 'p', 'v', 'f')
           AND pg_table_is_visible(pg_class.oid) AND attnum > 0 AND NOT attisdropped"""
     indexes_query = """
-        SELECT relname::text FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
-        WHERE starts_with(relname, 'actorjobs_') AND indisunique AND indisvalid
-          AND pg_table_is_visible(pg_class.oid)"""
-    all_indexes_query = """
-        SELECT relname::text FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
+        SELECT relname::text AS name, indisunique AS is_unique
+        FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
         WHERE starts_with(relname, 'actorjobs_') AND indisvalid AND pg_table_is_visible(pg_class.oid)"""
     type_families = MappingProxyType(
         {

@@ -35,8 +35,7 @@ class SqliteSchema(SchemaAdapter):
         SELECT t.name, c.name, c.type, NOT c."notnull", c.dflt_value IS NOT NULL OR (c.pk AND c.type = 'INTEGER')
         FROM (SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'actorjobs_*') t,
           pragma_table_info(t.name) c"""
-    indexes_query = "SELECT name FROM sqlite_master WHERE type = 'index' AND sql LIKE 'CREATE UNIQUE INDEX %'"
-    all_indexes_query = "SELECT name FROM sqlite_master WHERE type = 'index'"
+    indexes_query = "SELECT name, sql LIKE 'CREATE UNIQUE INDEX %' AS is_unique FROM sqlite_master WHERE type = 'index'"
     # SQLite ignores declared sizes.
     type_families = MappingProxyType(
         {
