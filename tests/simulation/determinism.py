@@ -21,17 +21,21 @@ T = TypeVar("T")
 FIRST_ID_NANOSECONDS = 1_893_456_000 * 10**9
 """The start of a virtual clock."""
 ITERATION_SECONDS = 1e-5
-"""The time that an iteration of the event loop takes, so that a busy loop can time out."""
+"""The time that an iteration of the event loop takes."""
+MAX_ITERATIONS = 100_000
+"""The number of iterations after which each takes much longer, so that a livelock times out."""
 
 
 class _Selector(selectors.SelectSelector):
     """A selector that skips ahead instead of waiting."""
 
     now = 0.0
+    iterations = 0
 
     def select(self, timeout: float | None = None) -> list[Any]:
         assert timeout is not None, "Every task is waiting for another task."
-        self.now += max(timeout, ITERATION_SECONDS)
+        self.iterations += 1
+        self.now += max(timeout, ITERATION_SECONDS if self.iterations < MAX_ITERATIONS else 0.01)
         return []
 
 

@@ -71,7 +71,8 @@ def _check_effect(ledger: Ledger, call: Call) -> Checks:
         earlier = [old for old in request.calls if (old.run_id, old.effect) == (call.run_id, effect)]
         yield "durability", not any(old.is_confirmed and (old.is_step or effect != "reserve") for old in earlier)
     for needed in PREREQUISITES.get(effect, ()):
-        waivers = {"delete", "erase"} if effect == "then" else {"unblock"}
+        # If a member was refused, the caller got the error, and only an operator can have sealed the batch.
+        waivers = {"delete", "erase", "refuse"} if effect == "then" else {"unblock"}
         yield "dependencies", done[needed] or request.asked & waivers
 
 

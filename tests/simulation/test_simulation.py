@@ -45,6 +45,10 @@ REGRESSIONS = {
     "release that was only checked": (
         "outage link2; dispatch chain 1; release rename_field rename_jobs; rollout; release drop_aliases use_cents"
     ),
+    "override missed in a network partition": (
+        "enable all_ordered; outage limited; dispatch limited 1; release use_cents; restart 1; advance 15; "
+        "bulk replay all; dispatch throttled 6 1; partition 2 6; pause tenant tenant0; partition 1 1"
+    ),
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""

@@ -26,6 +26,7 @@ from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, Partition
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
+from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.limits.statements import PartitionSql, SolePartition, partial_envelope
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
@@ -56,7 +57,7 @@ class KeysMissing(Exception):
 
 
 class LimitsAdopted(Exception):
-    """A signal to roll back a claim that ignored the limits of a newer worker."""
+    """A signal to roll back a claim that ignored the limits of a newer worker or an operator."""
 
 
 @dataclass(slots=True)
@@ -143,7 +144,7 @@ class PartitionClaimer:
         Raises:
             KeysMissing: A limit key is used for the first time.
             KeysLocked: Timed out waiting for a key's lock.
-            LimitsAdopted: A newer worker has limits that this claim did not apply.
+            LimitsAdopted: A newer worker or an operator has limits that this claim did not apply.
         """
         current = self._versions.without_outdated_jobs(connection, request)
         if current is not request and not current.jobs:
@@ -418,6 +419,7 @@ class PartitionClaimer:
         outdated = self._upcast_keys.find_outdated(claims)
         stale.update((claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in outdated)
         if stale:
+            self._adopt_overrides(scan.connection)
             newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
@@ -439,6 +441,17 @@ class PartitionClaimer:
         self._assign_partitions(scan, {partition_key for partition_key, *_ in stale})
         self._assign_partitions(scan)
         return [claim for claim in claims if claim.run_id not in moved]
+
+    def _adopt_overrides(self, connection: Connection) -> None:
+        """Apply the current overrides, and raise `LimitsAdopted` if they have changed since the last poll.
+
+        Otherwise, two workers would keep moving a run between the partitions that each expects.
+        """
+        partitions = self._context.partitions
+        settings = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
+        if settings != partitions.settings:
+            partitions.settings = settings
+            raise LimitsAdopted
 
     def _adopt_newer_limits(self, scan: _Scan, stale: Sequence[tuple[str, str]], locked: LockedKeys) -> Collection[str]:
         """Adopt the limits of newer workers, and return the affected jobs.

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from actorjobs._brokers.notifier import Listener
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._store.records import PollResult
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
@@ -20,7 +21,7 @@ BUSY_POLL_INTERVAL = 0.5
 _TASK_NAME = "poll"
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False)
 class Poller:
     """The task that applies pauses, limits, and cancellations, and wakes pools.
 
@@ -33,6 +34,8 @@ class Poller:
     executor: Executor
     maintenance: Maintenance
     status: WorkerStatus
+    _limits: Mapping[str, Rule] | None = field(default=None, init=False)
+    """The overrides at the last poll. A claim can apply newer ones, but wakes no queue."""
 
     @property
     def task(self) -> MaintenanceTask:
@@ -85,9 +88,10 @@ class Poller:
         for pool in self.pools:
             pool.apply_settings(result.queues.get(pool.queue))
         partitions = self.services.registry.partitions
-        if result.limits != partitions.settings:
+        if result.limits != partitions.settings or self._limits not in (None, result.limits):
             partitions.settings = result.limits
             for queue in result.limited:
                 self.services.notifier.wake(queue)
+        self._limits = result.limits
         for run_id, force in result.cancel.items():
             self.executor.request_cancel(run_id, force=force)
