@@ -45,21 +45,6 @@ IS_BLOCKED = (as_indexed(WAITING_SQL), runs.c.available_at >= BLOCKED_UNTIL)
 """The SQL conditions for a run that is blocked by dependencies."""
 
 upstream_runs = runs.alias("upstream_runs")
-_UPSTREAM = (
-    select(
-        dependencies.c.dependent_id,
-        dependencies.c.depends_on_id,
-        upstream_runs.c.state,
-        batches.c.state.label("of_batch"),
-    )
-    .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-    .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
-)
-_PENDING_UPSTREAM = _UPSTREAM.where(
-    dependencies.c.dependent_id == bindparam("run_id"),
-    or_(upstream_runs.c.state != RunState.SUCCEEDED.value, batches.c.state != BatchState.SUCCEEDED.value),
-).limit(2)
-
 
 MAX_DEPTH = 100
 """The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
@@ -82,9 +67,44 @@ def select_dependents(is_included: ColumnElement[bool]) -> Any:
     return query.where(or_(runs.c.id.is_(None), is_included))
 
 
+def _select_upstream(state: RunState | None = None) -> Any:
+    """Select the dependencies of `ids`, and transitively those of all runs or the runs in a state."""
+    edge = dependencies.c.dependent_id, dependencies.c.depends_on_id
+    first = select(*edge, literal_column("1", Integer).label("depth"))
+    found = first.where(among(dependencies.c.dependent_id)).cte("found", recursive=True)
+    of_run = select(runs.c.state).where(runs.c.id == found.c.depends_on_id).scalar_subquery()
+    deeper = select(*edge, found.c.depth + 1).where(dependencies.c.dependent_id == found.c.depends_on_id)
+    deeper = deeper.where(found.c.depth < MAX_DEPTH, ~among(found.c.depends_on_id))
+    found = found.union(deeper if state is None else deeper.where(of_run == state.value))
+    states = (
+        select(table.c.state).where(table.c.id == found.c.depends_on_id).scalar_subquery().label(name)
+        for table, name in ((runs, "state"), (batches, "of_batch"))
+    )
+    return select(found, *states)
+
+
+def _select_earlier_links() -> Any:
+    """Select the run `run_id`, and transitively each run that is a sole pending dependency, in reverse."""
+    first = select(runs.c.id, literal_column("1", Integer).label("depth")).where(runs.c.id == bindparam("run_id"))
+    links = first.cte("links", recursive=True)
+    pending = (
+        select(dependencies.c.depends_on_id)
+        .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
+        .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
+        .where(dependencies.c.dependent_id == links.c.id)
+        .where(or_(upstream_runs.c.state != RunState.SUCCEEDED.value, batches.c.state != BatchState.SUCCEEDED.value))
+    )
+    run_id = pending.with_only_columns(upstream_runs.c.id).limit(1).scalar_subquery()
+    earlier = select(run_id, links.c.depth + 1).where(links.c.depth < MAX_DEPTH, links.c.id.is_not(None))
+    links = links.union_all(earlier.where(~is_found(pending.offset(1))))
+    return select(links).where(links.c.id.is_not(None)).order_by(links.c.depth.desc())
+
+
 _DEPENDENTS = select_dependents(and_(*IS_BLOCKED))
-_EDGES = (
-    select(dependencies.c.dependent_id, dependencies.c.depends_on_id),
+_UPSTREAM = _select_upstream()
+_WAITING_UPSTREAM = _select_upstream(RunState.SCHEDULED)
+_EARLIER_LINKS = _select_earlier_links()
+_BATCH_EDGES = (
     select(runs.c.batch, dependencies.c.depends_on_id).join_from(
         dependencies, runs, runs.c.id == dependencies.c.dependent_id
     ),
@@ -161,11 +181,10 @@ def find_current_link(connection: Connection, run_id: str) -> str:
     single run represents them.
     """
     seen: set[str] = set()
-    while run_id not in seen:
+    depth = MAX_DEPTH
+    while depth == MAX_DEPTH and run_id not in seen:
         seen.add(run_id)
-        pending = connection.execute(_PENDING_UPSTREAM, {"run_id": run_id}).all()
-        if len(pending) == 1 and pending[0].state is not None:
-            run_id = pending[0].depends_on_id
+        run_id, depth = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first() or (run_id, 0)
     return run_id
 
 
@@ -186,12 +205,12 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
         seen |= frontier
         next_frontier: set[str] = set()
         for chunk in _chunks(frontier):
-            for row in connection.execute(_UPSTREAM.where(among(dependencies.c.dependent_id, chunk))):
+            for row in connection.execute(_WAITING_UPSTREAM, {"ids": chunk}):
                 dependents[row.depends_on_id].append(row.dependent_id)
                 if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
                     causes[row.depends_on_id] = row.depends_on_id
                 elif row.state == RunState.SCHEDULED:
-                    next_frontier.add(row.depends_on_id)
+                    (next_frontier if row.depth == MAX_DEPTH else seen).add(row.depends_on_id)
         frontier = next_frontier - seen
     affected = list(causes)
     for depends_on_id in affected:
@@ -230,8 +249,12 @@ class Upstream:
         self._edges: dict[str, set[str]] = {}
         frontier = set(ids)
         while frontier:
+            edges = [edge for chunk in _chunks(frontier) for edge in connection.execute(_UPSTREAM, {"ids": chunk})]
+            frontier.update(edge.depends_on_id for edge in edges if edge.depth < MAX_DEPTH)
             self._edges |= {source: set() for source in frontier}
-            for query in _EDGES:
+            for edge in edges:
+                self.add(edge.dependent_id, edge.depends_on_id)
+            for query in _BATCH_EDGES:
                 source, target = query.selected_columns
                 for row in fetch_among(connection, query, source, frontier):
                     self.add(row[source], row[target])

@@ -12,7 +12,9 @@ from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import batches, dependencies, limit_keys, messages, runs, waits
 from actorjobs._store.workflows.batches import find_pending_actions
+from tests.store.conformance.features.dependencies import after as depending_on
 from tests.store.conformance.retention import KEEP_NOTHING, purge
+from tests.store.conformance.support import accepted, envelope
 from tests.store.growth.history import AGE, add_batches, add_rows, add_runs, count_rows
 
 SIZE = 2000
@@ -90,6 +92,16 @@ async def test_periodic_work_does_not_read_all_history(store: Store) -> None:
         ),
     }
     assert {name: count for name, count in counts.items() if count > SIZE * 0.75} == {}
+
+
+@pytest.mark.slow
+async def test_following_a_chain_does_not_read_all_history(store: Store) -> None:
+    await add_history(store)
+    [last] = await accepted(store, envelope())
+    for _ in range(5):
+        [last] = await accepted(store, depending_on(last))
+    assert await max_rows_read(store.dependencies.find_current(last)) < SIZE / 2
+    assert await max_rows_read(store.dependencies.find_failed([last])) < SIZE / 2
 
 
 async def test_purge_does_not_wait_for_uncommitted_rows(store: Store) -> None:

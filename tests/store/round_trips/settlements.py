@@ -173,3 +173,19 @@ async def finish_batches(trial: Trial, callback: str | None = None, is_stuck: bo
     with trial.measure():
         result = await store.dependencies.unblock(ids, batches)
     assert len(result.callbacks if callback else result.ended) == trial.size
+
+
+@operation()
+async def follow_long_chain(trial: Trial) -> None:
+    store = trial.store
+    batch = await store.batches.open(new_id(), "import")
+    links = [envelope()]
+    claims = await start(trial, links)
+    for _ in range(trial.size):
+        links.append(after(links[-1].id))
+    *_, last = await accepted(store, *links[1:])
+    [first] = await finish(trial, claims, Outcome.FAILED, permanent=True)
+    with trial.measure():
+        assert await store.dependencies.find_current(last) == first
+        assert await store.dependencies.find_failed([last]) == {last: first}
+        await accepted(store, after(last, batch=batch))

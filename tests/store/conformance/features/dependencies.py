@@ -80,6 +80,7 @@ class Waiting(StoreFixtures):
         await accepted(store, *links, after(links[-1].id, batch=batch))
         await store.batches.seal(batch)
         await end(store, first, Outcome.FAILED, permanent=True)
+        assert await store.dependencies.find_current(links[-1].id) == first.run_id
         assert (await unblock(store, first.run_id)).ended == [batch]
 
     async def test_current_run_is_the_first_unfinished_link(self, store: Store) -> None:
