@@ -4,7 +4,7 @@
 
 One process dispatches and performs empty runs before, during and after canceling
 `--runs` waiting runs. The baseline is measured twice, because a store slows down as it
-fills.
+fills. Before that, it measures the CPU time of canceling runs with no other work.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from benchmarks.systems import MARIADB, POSTGRESQL
 
 CONCURRENCY = 50
 BASELINE_SECONDS = 6
+CPU_RUNS = 5000
 LATER = empty.options(queue="later", delay=3600)
 
 
@@ -52,6 +53,10 @@ async def measure(system: str, runs: int) -> None:
             return
         runtime = aj.Runtime(store=store, jobs=[empty], queues={"bench": CONCURRENCY, "later": 1})
         async with runtime:
+            await runtime.dispatch_many([LATER.envelope(n) for n in range(CPU_RUNS)])
+            started_at = time.process_time()
+            await runtime.runs.cancel_many(queue="later")
+            print(f"{system}: {1e6 * (time.process_time() - started_at) / CPU_RUNS:.0f} µs of CPU per canceled run")
             for low in range(0, runs, CHUNK):
                 await runtime.dispatch_many([LATER.envelope(n) for n in range(low, min(low + CHUNK, runs))])
             _, before, longest = await dispatch_during(asyncio.create_task(asyncio.sleep(BASELINE_SECONDS)))
