@@ -49,6 +49,13 @@ REGRESSIONS = {
         "enable all_ordered; outage limited; dispatch limited 1; release use_cents; restart 1; advance 15; "
         "bulk replay all; dispatch throttled 6 1; partition 2 6; pause tenant tenant0; partition 1 1"
     ),
+    "retried duplicate": (
+        "slow; outage latest; dispatch latest 1; dispatch latest 2 0 80; cancel 2; advance 120; retry 2"
+    ),
+    "duplicate retried after a replacement": (
+        "slow; outage latest; dispatch latest 1; dispatch latest 2 0 80; cancel 2; advance 8; dispatch latest 3; "
+        "recover; advance 40; retry 2"
+    ),
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
 }
 """The shrunk scenarios of faults that random search has found."""

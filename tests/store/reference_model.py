@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from itertools import takewhile
 
 from actorjobs._model.claims import Fence, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, Decision, advance
@@ -125,17 +126,21 @@ class Ledger:
         due, expires_at = _times(envelope, now)
         state = RunState.SCHEDULED if due > now else RunState.QUEUED
         entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, unique_key=get_unique_key(envelope))
+        self._supersede(entry, self.runs.values())
+        self.runs[entry.id] = entry
+        return entry
+
+    def _supersede(self, entry: Entry, candidates: Iterable[Entry]) -> None:
         if entry.unique_key is not None and entry.unique_key[0] == "queued":
-            for older in self.runs.values():
+            for older in candidates:
                 if older.unique_key == ("started", entry.unique_key[1]):
                     older.unique_key = None
                     older.is_superseded = True
                     if older.state is RunState.RUNNING:
                         entry.interrupted.append(older)
-        self.runs[entry.id] = entry
-        return entry
 
     def replace(self, duplicate: Entry, envelope: Envelope, now: datetime) -> None:
+        self._supersede(duplicate, self.runs.values())
         duplicate.state = advance(duplicate.state, Transition.REPLACE)
         duplicate.available_at, duplicate.expires_at = _times(envelope, now)
         duplicate.max_attempts = envelope.max_attempts
@@ -223,6 +228,7 @@ class Ledger:
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state = advance(entry.state, Transition.REOPEN)
         entry.unique_key = get_unique_key(entry.envelope)
+        self._supersede(entry, takewhile(lambda other: other is not entry, self.runs.values()))
         if entry.available_at > now:
             entry.state = RunState.SCHEDULED
         entry.available_at = max(entry.available_at, now)

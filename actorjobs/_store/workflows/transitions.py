@@ -33,8 +33,10 @@ from actorjobs._store.workflows.successors import block_again, reopened_values, 
 from actorjobs._store.workflows.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
+    lock_started_duplicates,
     reinstate_superseded,
     reopen_superseded,
+    supersede_older,
 )
 from actorjobs._store.workflows.wakeups import wake
 from actorjobs.errors import DuplicateRun
@@ -220,8 +222,10 @@ def _reacquire_unique_keys(
         new["unique_digest"] = digest_at(new["unique_digest"], envelope.unique, row["inserted_at"])
     errors = {run_id: DuplicateRun(reason, run_id=run_id) for run_id, reason in reasons.items()}
     eligible = [run for run_id, run in wanted.items() if run_id not in errors]
+    lock_started_duplicates(context, connection, eligible)
     for run_id, holder_id in acquire_unique_keys(context, connection, eligible).items():
         errors[run_id] = _held_key_error(wanted[run_id][0], holder_id)
+    supersede_older(context, connection, [(row, wanted[row["id"]]) for row in rows if row["id"] not in errors])
     return errors
 
 

@@ -69,26 +69,32 @@ def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[
 
 
 def lock_started_duplicates(
-    context: StoreContext, connection: Connection, new: Iterable[NewRun], *, inserted: bool = False
+    context: StoreContext,
+    connection: Connection,
+    new: Iterable[NewRun],
+    *,
+    inserted: bool = False,
+    waiting: bool = True,
 ) -> list[tuple[Row, NewRun]]:
     """Lock and return the started duplicates of new runs that are unique while queued.
 
     A run reacquires its unique key when it is retried. If it did so while a newer run
     was being inserted, the two transactions would deadlock. Until the new runs are
-    `inserted`, the waiting duplicates that they would replace are included, so that all
+    `inserted`, the `waiting` duplicates that they would replace are included, so that all
     runs are locked in one order. A caller's transaction omits them, because it would be
     rolled back for locking a run that has started since its snapshot.
     """
     queued = [run for run in new if is_unique_while_queued(run[0])]
     if not queued:
         return []
-    includes_waiting = not inserted and STORE_CONNECTION in connection.info
+    includes_waiting = waiting and not inserted and STORE_CONNECTION in connection.info
     lookups: list[Lookup] = []
     for envelope, row in queued:
         prefix = row["unique_digest"].removesuffix("q")
         replaces = includes_waiting and Unique.from_json(envelope.unique).on_conflict == "replace"
         lookups.append((envelope, f"{prefix}0", f"{prefix}q" if replaces else f"{prefix}g"))
-    found = fetch_in_ranges(context, connection, "unique_digest", lookups, KEY_COLUMNS, lock=True, latest=inserted)
+    columns = (*KEY_COLUMNS, "inserted_at")
+    found = fetch_in_ranges(context, connection, "unique_digest", lookups, columns, lock=True, latest=inserted)
     return [(row, run) for run, rows in zip(queued, found, strict=True) for row in rows]
 
 
@@ -98,7 +104,19 @@ def supersede(context: StoreContext, connection: Connection, new: Iterable[NewRu
     The duplicates are selected again, because more may have started since
     `lock_started_duplicates`: the insert may have waited for their claim to commit.
     """
+    _supersede(context, connection, lock_started_duplicates(context, connection, new, inserted=True))
+
+
+def supersede_older(context: StoreContext, connection: Connection, restored: Sequence[tuple[Row, NewRun]]) -> None:
+    """Call `supersede` for stored runs that have regained their keys, but spare their newer duplicates."""
+    positions = {row["id"]: (row["inserted_at"], row["id"]) for row, _ in restored}
+    new = [(envelope.model_copy(update={"batch": row["batch"]}), values) for row, (envelope, values) in restored]
     started = lock_started_duplicates(context, connection, new, inserted=True)
+    older = [(row, run) for row, run in started if (row["inserted_at"], row["id"]) < positions[run[0].id]]
+    _supersede(context, connection, older)
+
+
+def _supersede(context: StoreContext, connection: Connection, started: Sequence[tuple[Row, NewRun]]) -> None:
     if not started:
         return
     older = [(row, newer) for row, newer in started if row["state"] != RunState.SUCCEEDED]
@@ -231,6 +249,9 @@ def replace(context: StoreContext, connection: Connection, replacements: Sequenc
     """
     if not replacements:
         return
+    # A duplicate that was canceled in favor of one of these runs is now older than it.
+    renewed = {row["id"]: (envelope, dict(row)) for row, (envelope, _) in replacements}
+    _supersede(context, connection, lock_started_duplicates(context, connection, renewed.values(), waiting=False))
     now = context.now(connection)
     values: dict[str, Row] = {}
     history: list[list[Row]] = []
