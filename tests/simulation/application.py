@@ -270,7 +270,7 @@ class Release:
                 raise aj.ContinueAsNew(item.model_copy(update={"month": 2}))
 
         async def recorded(item: Item, ctx: aj.DurableContext) -> None:
-            await ctx.step("save", save, item, ctx)
+            await ctx.step("save", save_and_report, item, ctx)
 
         async def agent(item: Item, ctx: aj.DurableContext) -> None:
             model = "new" if "upgrade_model" in self.changes else "old"
@@ -290,6 +290,16 @@ async def save(item: Any, ctx: aj.DurableContext, session: Any = Depends(get_ses
     await call("recorded", item)
     session.add(Row(number=item.number, part=0))
     await ctx.record_step_in(session)
+
+
+async def save_and_report(item: Any, ctx: aj.DurableContext) -> None:
+    """Tell the ledger if a shutdown cuts off the step after its call, while it waits for a database server."""
+    try:
+        await save(item, ctx)
+    except asyncio.CancelledError:
+        for earlier in get_service().ledger.calls:
+            earlier.is_in_doubt |= (earlier.run_id, earlier.attempt) == (ctx.run_id, ctx.attempt)
+        raise
 
 
 @cache
