@@ -104,7 +104,7 @@ class Scan:
         self._runs = context.listed_runs if omit_large else select(runs)
         self._oldest_first = oldest_first
         self._order = runs.c.id.asc() if oldest_first else runs.c.id.desc()
-        self._path = self._default_path()
+        self._path: _Path = self._default_path()
 
     async def page(self, *, limit: int, cursor: str | None, seconds: float | None = None) -> RunPage:
         """Return the page that follows the cursor."""

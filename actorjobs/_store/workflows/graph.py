@@ -184,7 +184,8 @@ def find_current_link(connection: Connection, run_id: str) -> str:
     depth = MAX_DEPTH
     while depth == MAX_DEPTH and run_id not in seen:
         seen.add(run_id)
-        run_id, depth = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first() or (run_id, 0)
+        link = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first()
+        run_id, depth = (link.id, link.depth) if link else (run_id, 0)
     return run_id
 
 
