@@ -93,7 +93,7 @@ class Operator:
     def _record(self, verb: str, run: aj.Run) -> None:
         ledger, owner = self._ledger, self.request_of(run)
         job = original_name(run.job) + run.meta.get("tick", "")
-        is_owed = run.state != "succeeded" and not run.replayed_as
+        is_owed = run.state == "running" or (run.state != "succeeded" and not run.replayed_as)
         is_reachable = run.state != "running" or all(host.is_healthy for host in self._cluster.hosts)
         if verb in ("cancel", "delete", "erase") and is_reachable:
             ledger.stopped.add(run.id)
