@@ -32,6 +32,12 @@ async def store(postgres_url: str, request: pytest.FixtureRequest) -> AsyncGener
         yield store
 
 
+async def override(store: Store, key: str, rule: Rule) -> None:
+    """Store an override, and apply it as a poll would."""
+    await store.limits.set(key, lambda _: rule)
+    store.limits.partitions.settings = {key: rule}
+
+
 @pytest.mark.parametrize("change", ["locked", "deleted"])
 async def test_claim_counts_runs_that_started_while_it_waited(store: Store, change: str) -> None:
     is_blocking = text("SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))")
@@ -78,13 +84,13 @@ async def test_exhausted_limit_does_not_hide_other_partitions(store: Store) -> N
     ],
 )
 async def test_override_applies_to_next_claim(store: Store, key: str, rule: Rule, expected: int) -> None:
-    store.limits.partitions.settings = {key: rule}
+    await override(store, key, rule)
     assert len(await claim_runs(store)) == expected
 
 
 async def test_run_of_job_with_other_limits_is_reassigned(store: Store) -> None:
     partition_key = store.limits.partitions.assign(envelope()).partition_key
     [moved] = await accepted_without_partition(store, envelope(job=OTHER, partition_key=partition_key))
-    store.limits.partitions.settings = {"api": Rule(concurrency=10)}
+    await override(store, "api", Rule(concurrency=10))
     assert len([*await claim_runs(store), *await claim_runs(store)]) == 5
     assert (await store.runs.get(moved)).limits == ()
