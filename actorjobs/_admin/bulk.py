@@ -33,7 +33,7 @@ PAUSE_FACTOR = 2.0
 
 The pause applies only to single-writer databases, where it lets other writes proceed.
 """
-BUSY_PAUSE_FACTOR = 5.0
+BUSY_PAUSE_FACTOR = 4.0
 """The same on any database, while this process has other transactions in flight.
 
 They share the event loop with the operation. See `benchmarks/scale/bulk.py`.

@@ -194,7 +194,7 @@ class Limits:
         key = await self._authorize(key)
         name = limit_name(key)
         limit_names = {*DYNAMIC, *(limit_name(entry.key) for entry in await self._store.limits.usage(limit=10_000))}
-        limit_names.update(limit_name(entry.key) for entry in await self._store.limits.settings())
+        limit_names.update(map(limit_name, await self._store.limits.overrides()))
         if name not in limit_names:
             raise InvalidOption(f"Unknown limit {name!r}.{did_you_mean(name, limit_names)}")
         await self._store.limits.set(key, change, reason, resume=resume)
@@ -204,7 +204,7 @@ class Limits:
         await self._audit.record_done(
             action, f"limit {audited_key}{suffix}", reason=reason, tenant=value if name == "tenant" else None
         )
-        settings = {entry.key: entry.rule for entry in await self._store.limits.settings()}
+        settings = await self._store.limits.overrides()
         # Apply the change in this process immediately. Other processes see it at their
         # next poll.
         self._store.limits.partitions.settings = settings

@@ -57,9 +57,7 @@ class Worker:
         services = self.services
         queues = [pool.queue for pool in self.pools]
         await services.store.queues.declare(queues)
-        services.registry.partitions.settings = {
-            limit.key: limit.rule for limit in await services.store.limits.settings()
-        }
+        services.registry.partitions.settings = await services.store.limits.overrides()
         async with AsyncExitStack() as started:
             await self.heartbeat.start()
             started.push_async_callback(self._end_lease)

@@ -26,7 +26,7 @@ from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, Partition
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
-from actorjobs._store.limits.overrides import load_settings
+from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.limits.statements import PartitionSql, SolePartition, partial_envelope
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
@@ -448,7 +448,7 @@ class PartitionClaimer:
         Otherwise, two workers would keep moving a run between the partitions that each expects.
         """
         partitions = self._context.partitions
-        settings = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
+        settings = load_overrides(connection, self._context.namespace)
         if settings != partitions.settings:
             partitions.settings = settings
             raise LimitsAdopted

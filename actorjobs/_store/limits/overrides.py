@@ -67,8 +67,7 @@ class LimitStore(Repository):
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys.
         """
-        before = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
-        rule = change(before.get(key, Rule()))
+        rule = change(load_overrides(connection, self._context.namespace).get(key, Rule()))
         if resume:
             _close_breakers(connection, self._context, key)
         _save_setting(connection, self._context.namespace, key, rule, reason)
@@ -79,15 +78,15 @@ class LimitStore(Repository):
         return original_key(key, map_original_keys(self._context.jobs.load(connection).values()))
 
     @reads
-    def settings(self, connection: Connection) -> Sequence[LimitSetting]:
-        """Return the overrides, sorted by key."""
-        return load_settings(connection, self._context.namespace)
+    def overrides(self, connection: Connection) -> dict[str, Rule]:
+        """Return the overrides by limit key."""
+        return load_overrides(connection, self._context.namespace)
 
     @reads
     def find_escaping(self, connection: Connection) -> Collection[str]:
         """Return the IDs of the waiting runs whose overridden key an upcast changes."""
-        settings = load_settings(connection, self._context.namespace)
-        keys = {setting.key for setting in settings if "=" in setting.key and limit_name(setting.key) not in DYNAMIC}
+        overrides = load_overrides(connection, self._context.namespace)
+        keys = {key for key in overrides if "=" in key and limit_name(key) not in DYNAMIC}
         return UpcastKeys(self._context).find_escaping(connection, keys) if keys else ()
 
     async def usage(
@@ -174,6 +173,10 @@ def _close_breakers(connection: Connection, context: StoreContext, key: str) -> 
         states[name] = limiter.dump()
     sql = PartitionSql(context.dialect, context.clock)
     sql.save_keys(connection, context.namespace, states, context.now(connection))
+
+
+def load_overrides(connection: Connection, namespace: str) -> dict[str, Rule]:
+    return {setting.key: setting.rule for setting in load_settings(connection, namespace)}
 
 
 def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:

@@ -6,10 +6,22 @@ A run can depend on runs and batches. A batch depends on its runs and its child 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Integer, and_, bindparam, literal_column, or_, select, text
+from sqlalchemy import (
+    CTE,
+    Column,
+    ColumnElement,
+    Connection,
+    Integer,
+    and_,
+    bindparam,
+    literal_column,
+    or_,
+    select,
+    text,
+)
 
 from actorjobs._model.journal import (
     COMPENSATION_ROLES,
@@ -50,32 +62,39 @@ MAX_DEPTH = 100
 """The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
 
 
+def _walk(
+    start: Column[str], end: Column[str], is_followed: Callable[[ColumnElement[str]], ColumnElement[bool]]
+) -> CTE:
+    """Select the dependencies that start at `ids`, and recursively at each end that is followed."""
+    first = select(start, end, literal_column("1", Integer).label("depth"))
+    found = first.where(among(start)).cte("found", recursive=True)
+    deeper = select(start, end, found.c.depth + 1).where(start == found.c[end.name])
+    return found.union(deeper.where(found.c.depth < MAX_DEPTH, is_followed(found.c[end.name])))
+
+
 def select_dependents(is_included: ColumnElement[bool]) -> Any:
     """Select the dependencies on `ids`, and transitively on the runs that meet a condition.
 
     A row has the dependent's `id` and `batch` if the dependent is a run.
     """
-    edge = dependencies.c.depends_on_id, dependencies.c.dependent_id
-    first = select(*edge, literal_column("1", Integer).label("depth"))
-    found = first.where(among(dependencies.c.depends_on_id)).cte("found", recursive=True)
-    is_dependent = runs.c.id == found.c.dependent_id
-    # A scalar subquery keeps the planners from joining the runs, which could read all of them.
-    is_followed = select(is_included).where(is_dependent).scalar_subquery()
-    deeper = select(*edge, found.c.depth + 1).where(dependencies.c.depends_on_id == found.c.dependent_id)
-    found = found.union(deeper.where(found.c.depth < MAX_DEPTH, is_followed))
+
+    def is_followed(run_id: ColumnElement[str]) -> ColumnElement[bool]:
+        # A scalar subquery keeps the planners from joining the runs, which could read all of them.
+        return select(is_included).where(runs.c.id == run_id).scalar_subquery()
+
+    found = _walk(dependencies.c.depends_on_id, dependencies.c.dependent_id, is_followed)
     query = select(found, runs.c.id, runs.c.batch).outerjoin_from(found, runs, runs.c.id == found.c.dependent_id)
     return query.where(or_(runs.c.id.is_(None), is_included))
 
 
 def _select_upstream(state: RunState | None = None) -> Any:
     """Select the dependencies of `ids`, and transitively those of all runs or the runs in a state."""
-    edge = dependencies.c.dependent_id, dependencies.c.depends_on_id
-    first = select(*edge, literal_column("1", Integer).label("depth"))
-    found = first.where(among(dependencies.c.dependent_id)).cte("found", recursive=True)
-    of_run = select(runs.c.state).where(runs.c.id == found.c.depends_on_id).scalar_subquery()
-    deeper = select(*edge, found.c.depth + 1).where(dependencies.c.dependent_id == found.c.depends_on_id)
-    deeper = deeper.where(found.c.depth < MAX_DEPTH, ~among(found.c.depends_on_id))
-    found = found.union(deeper if state is None else deeper.where(of_run == state.value))
+
+    def is_followed(run_id: ColumnElement[str]) -> ColumnElement[bool]:
+        of_run = select(runs.c.state).where(runs.c.id == run_id).scalar_subquery()
+        return ~among(run_id) if state is None else and_(~among(run_id), of_run == state.value)
+
+    found = _walk(dependencies.c.dependent_id, dependencies.c.depends_on_id, is_followed)
     states = (
         select(table.c.state).where(table.c.id == found.c.depends_on_id).scalar_subquery().label(name)
         for table, name in ((runs, "state"), (batches, "of_batch"))

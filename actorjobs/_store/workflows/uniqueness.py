@@ -249,7 +249,8 @@ def replace(context: StoreContext, connection: Connection, replacements: Sequenc
     """
     if not replacements:
         return
-    # A duplicate that was canceled in favor of one of these runs is now older than it.
+    # A duplicate that was canceled in favor of one of these runs is now older than it. The
+    # dispatch's own lookup does not suffice, because a run of another release has another digest.
     renewed = {row["id"]: (envelope, dict(row)) for row, (envelope, _) in replacements}
     _supersede(context, connection, lock_started_duplicates(context, connection, renewed.values(), waiting=False))
     now = context.now(connection)
