@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
@@ -38,6 +38,7 @@ from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
+from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.results import Results
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
@@ -285,7 +286,7 @@ class Batches:
     async def events(self, batch_id: str) -> AsyncIterator[BatchInfo]:
         """Stream the progress of a batch until it finishes.
 
-        The batch is polled about five times per second.
+        The batch is polled about five times per second, and more often at first.
 
         Args:
             batch_id: The ID of the batch.
@@ -299,6 +300,7 @@ class Batches:
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
         previous: BatchInfo | None = None
+        started_at = time.monotonic()
         with slot_loan.get():
             while True:
                 info = await self.get(batch_id)
@@ -308,7 +310,7 @@ class Batches:
                     return
                 previous = info
                 await self._results.check_can_wait()
-                await asyncio.sleep(EVENT_POLL_SECONDS)
+                await sleep_until_poll(started_at, EVENT_POLL_SECONDS)
 
     async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None

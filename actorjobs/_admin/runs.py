@@ -1201,6 +1201,7 @@ class Runs:
         reported: Reported = set()
         progress: Mapping[str, Any] | None = None
         previous: Run | None = None
+        started_at = time.monotonic()
         with slot_loan.get():
             while True:
                 run = await self._read(str(run_id))
@@ -1225,7 +1226,7 @@ class Runs:
                     reported.clear()
                     continue
                 await self._check_dependencies(run)
-                await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS)
+                await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS, since=started_at)
 
     def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
         """Read the values that a run's handler passes to `ctx.write_stream`.

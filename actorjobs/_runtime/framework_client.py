@@ -35,9 +35,10 @@ from actorjobs._store.backends.external import ExternalDatabase, resolve_sync
 from actorjobs._store.backends.registry import get_dialect
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.framework_hooks import ThreadBridge
+from actorjobs._support.pacing import next_poll_time
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.observers import Observers
-from actorjobs._worker.results import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, Results
+from actorjobs._worker.results import Results
 from actorjobs.config import Settings
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from actorjobs.telemetry._metrics.instruments import get_meters
@@ -249,17 +250,16 @@ class _Results(Results):
                 "progress(). In a test, perform the run with InlineDispatcher or JobHarness."
             )
 
-    async def wait_until_finished(self, run_id: str, timeout: float | None) -> bool:
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        interval = MIN_POLL_INTERVAL
+    async def wait_until_finished(self, run_id: str, timeout: float | None, *, since: float | None = None) -> bool:
+        started_at = time.monotonic()
+        deadline = started_at + (math.inf if timeout is None else timeout)
         while not await self._has_finished(run_id):
             if timeout != 0:
                 await self.check_can_wait()
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
+            now = time.monotonic()
+            if now >= deadline:
                 return False
-            await asyncio.sleep(min(interval, remaining))
-            interval = min(interval * 1.5, MAX_POLL_INTERVAL)
+            await asyncio.sleep(min(next_poll_time(started_at if since is None else since, now), deadline) - now)
         return True
 
     async def _has_finished(self, run_id: str) -> bool:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from actorjobs._support.clock import Clock
+
+MIN_POLL_INTERVAL = 1 / 256
+MAX_POLL_INTERVAL = 1 / 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,3 +53,20 @@ _UNPACED = Pacing(
 def get_pacing(clock: Clock) -> Pacing:
     """Return the pacing for a clock. In virtual time, machine speed must not matter."""
     return _UNPACED if clock.is_virtual else _PACED
+
+
+def next_poll_time(since: float, now: float, max_interval: float = MAX_POLL_INTERVAL) -> float:
+    """Return the monotonic time of the next poll for a wait that began at `since`.
+
+    The interval grows with the age of the wait, and adds at most about half to it. Polls
+    fall on multiples of a power of two, so that waits of any age can share a query.
+    """
+    interval = min(2.0 ** math.floor(math.log2(max((now - since) / 2, MIN_POLL_INTERVAL))), max_interval)
+    # The margin keeps a timer that fires early from causing the same poll again.
+    return math.ceil((now + MIN_POLL_INTERVAL / 2) / interval) * interval
+
+
+async def sleep_until_poll(since: float, max_interval: float = MAX_POLL_INTERVAL) -> None:
+    """Sleep until `next_poll_time`."""
+    now = time.monotonic()
+    await asyncio.sleep(next_poll_time(since, now, max_interval) - now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 
 from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
@@ -11,24 +12,25 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs._tasks import Background
+from actorjobs._support.pacing import next_poll_time
+from actorjobs._tasks import Background, wait_for_event
 from actorjobs.errors import NoRuntime, StoreUnavailable
-
-MIN_POLL_INTERVAL = 0.02
-MAX_POLL_INTERVAL = 0.25
 
 
 class Results(Subscriber):
     """The callers in this process that are waiting for runs to finish.
 
-    Runs that finish in this process need no query. A single poll covers all other runs.
+    Runs that finish in this process need no query. For the others, each wait has its own
+    backoff, and the waits that are due together share a query.
     """
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
         self._waiting: dict[str, set[asyncio.Future[None]]] = {}
-        self._has_waiters = asyncio.Event()
+        self._polls: dict[float, dict[str, float]] = {}
+        """The runs of each upcoming poll by its time, each with the start of its latest wait."""
+        self._has_new_poll = asyncio.Event()
         self._is_closed = False
         self._polling = Background(name="actorjobs-results", work=self._poll)
 
@@ -49,10 +51,11 @@ class Results(Subscriber):
             if not future.done():
                 future.set_result(None)
 
-    async def wait_until_finished(self, run_id: str, timeout: float | None) -> bool:
+    async def wait_until_finished(self, run_id: str, timeout: float | None, *, since: float | None = None) -> bool:
         """Wait until the run finishes, or is blocked by a dependency that has failed.
 
         Return `False` after `timeout` seconds, on the runtime's clock or in real time.
+        To continue the backoff of an earlier call, pass its monotonic time as `since`.
 
         Raises:
             NoRuntime: The runtime was closed.
@@ -62,7 +65,8 @@ class Results(Subscriber):
         future: asyncio.Future[None] = loop.create_future()
         waiting = self._waiting.setdefault(run_id, set())
         waiting.add(future)
-        self._has_waiters.set()
+        now = time.monotonic()
+        self._schedule_poll(run_id, now if since is None else since, now)
         # The loop's timer covers a virtual clock that never advances.
         timers = (
             [] if timeout is None else [source.call_later(timeout, future.cancel) for source in (self._clock, loop)]
@@ -99,19 +103,36 @@ class Results(Subscriber):
             if not future.done():
                 future.set_exception(_closed_error())
 
+    def _schedule_poll(self, run_id: str, since: float, now: float) -> None:
+        poll = self._polls.setdefault(next_poll_time(since, now), {})
+        if not poll:
+            self._has_new_poll.set()
+        poll[run_id] = max(since, poll.get(run_id, since))
+
     async def _poll(self) -> None:
-        """Poll for runs that finish in other processes."""
+        """Poll for runs that finish in other processes, which run in real time on any clock."""
         while True:
-            await self._has_waiters.wait()
-            interval = MIN_POLL_INTERVAL
-            while self._waiting:
-                # Sleep in real time even on a virtual clock, because other processes run in real time.
-                await asyncio.sleep(interval)
-                interval = min(interval * 1.5, MAX_POLL_INTERVAL)
-                with suppress(StoreUnavailable):
-                    for run_id in await self._find_finished(list(self._waiting)):
-                        self._wake(run_id)
-            self._has_waiters.clear()
+            self._has_new_poll.clear()
+            if not self._polls:
+                await self._has_new_poll.wait()
+                continue
+            first = min(self._polls)
+            delay = first - time.monotonic()
+            if delay <= 0 or not await wait_for_event(self._has_new_poll, delay):
+                await self._poll_due(max(first, time.monotonic()))
+
+    async def _poll_due(self, until: float) -> None:
+        polls = [self._polls.pop(at) for at in list(self._polls) if at <= until]
+        waits = [(run_id, since) for poll in polls for run_id, since in poll.items() if run_id in self._waiting]
+        try:
+            with suppress(StoreUnavailable):
+                for run_id in await self._find_finished(list(dict(waits))) if waits else ():
+                    self._wake(run_id)
+        finally:
+            now = time.monotonic()
+            for run_id, since in waits:
+                if run_id in self._waiting:
+                    self._schedule_poll(run_id, since, now)
 
     async def _find_finished(self, run_ids: list[str]) -> list[str]:
         """Return the runs that have finished, were deleted, or depend on a failed run."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 
@@ -13,6 +13,7 @@ from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store import Store
 from actorjobs._store.workflows.streams import StreamPage
+from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._worker.results import Results
 from actorjobs.errors import StoreUnavailable
 
@@ -50,7 +51,8 @@ class StreamReader:
             for entry in without_retracted(stored):
                 yield entry
             after = stored[-1].id if stored else 0
-        while segments := await self._wait_for_segments(run, after):
+        started_at = time.monotonic()
+        while segments := await self._wait_for_segments(run, after, started_at):
             for segment in segments:
                 for entry in segment.entries(after):
                     yield entry
@@ -67,7 +69,7 @@ class StreamReader:
                     after = segment.last_id
         return entries
 
-    async def _wait_for_segments(self, run: Run, after: int) -> Sequence[Segment]:
+    async def _wait_for_segments(self, run: Run, after: int, since: float) -> Sequence[Segment]:
         """Return the next segments, or none if the stream has ended."""
         empty_polls = 0
         with ExitStack() as waiting:
@@ -79,7 +81,7 @@ class StreamReader:
                         run = await self._get_run(run.id)
                         await self._check_dependencies(run)
                 except StoreUnavailable:
-                    await _next_tick(IDLE_POLL_SECONDS)
+                    await sleep_until_poll(since, IDLE_POLL_SECONDS)
                     continue
                 if page.segments or (after >= page.last_id and page.state in TERMINAL):
                     return page.segments
@@ -88,9 +90,4 @@ class StreamReader:
                         await self._results.check_can_wait()
                         waiting.enter_context(slot_loan.get())  # The writer may need this handler's slot.
                     empty_polls += 1
-                    await _next_tick(POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)
-
-
-async def _next_tick(seconds: float) -> None:
-    """Sleep until a multiple of `seconds`, so that readers wake together and share a query."""
-    await asyncio.sleep(seconds - asyncio.get_running_loop().time() % seconds)
+                    await sleep_until_poll(since, POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)
