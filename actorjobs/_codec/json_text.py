@@ -269,14 +269,20 @@ class TypeCodec:
         return written, raw.decode()
 
     def encode_text(self, value: object) -> str:
-        """Serialize an instance and return only its JSON text."""
-        # Plain JSON always survives the round trip, so it does not have to be decoded.
-        if self._is_any and is_trivially_valid(value, plain_only=True):
+        """Serialize a value that `conform` has returned, and return only its JSON text."""
+        return self.encode_plain(value) or self.encode(value)[1]
+
+    def encode_plain(self, value: object) -> str | None:
+        """Serialize a value that `conform` has returned, or return `None` if it needs `encode`.
+
+        Plain JSON survives the round trip, so it does not have to be decoded and compared.
+        """
+        if self._may_change.keeps_plain_json and is_trivially_valid(value, plain_only=True):
             with suppress(TypeError):  # `encode` raises the error again, with its path.
                 raw = orjson.dumps(value)
                 if len(raw) <= self.limit and not _may_contain_nul(raw):
                     return raw.decode()
-        return self.encode(value)[1]
+        return None
 
     def _is_trivially_valid(self, value: object, written: object, raw: bytes) -> bool:
         """Check an instance and its JSON value with one traversal. `False` is inconclusive."""

@@ -21,6 +21,8 @@ _LOSSLESS = frozenset(
     """.split()  # noqa: SIM905
 )
 """The Pydantic core schema types that always survive a round trip."""
+_PLAIN = frozenset("any bool dict float int list literal none nullable str typed-dict typed-dict-field".split())  # noqa: SIM905
+"""The types that validate plain JSON alike, whether it is text or a Python value."""
 _CUSTOMIZED = ("serialization", "serialization_exclude", "serialization_exclude_if", "custom_init", "post_init")
 _CHILDREN = ("schema", "items_schema", "keys_schema", "values_schema", "fields", "choices", "definitions")
 _JSON_TYPES = (type(None), bool, int, float, str, list, dict)
@@ -32,6 +34,8 @@ class RoundTripRisk:
     def __init__(self, schema: Any) -> None:
         nodes = list(_walk(schema))
         self._is_lossy = any(map(_is_lossy, nodes))
+        self.keeps_plain_json = all(map(_keeps_plain_json, nodes))
+        """Whether a validated value that is plain JSON is certain to be read back unchanged."""
         self.has_untyped_parts = any(node["type"] == "any" or _allows_extra(node) for node in nodes)
         self._classes: list[type] = [node["cls"] for node in nodes if node["type"] in ("model", "dataclass")]
 
@@ -53,9 +57,18 @@ def _walk(schema: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def _is_lossy(node: Mapping[str, Any]) -> bool:
+    return node["type"] not in _LOSSLESS or _is_customized(node)
+
+
+def _keeps_plain_json(node: Mapping[str, Any]) -> bool:
+    # A string's constraints are checked before its case is converted, so the result can violate them.
+    converts_case = any(key.endswith(("to_lower", "to_upper")) for key in (*node, *node.get("config", ())))
+    return node["type"] in _PLAIN and not converts_case and not _is_customized(node)
+
+
+def _is_customized(node: Mapping[str, Any]) -> bool:
     return (
-        node["type"] not in _LOSSLESS
-        or any(node.get(key) for key in _CUSTOMIZED)
+        any(node.get(key) for key in _CUSTOMIZED)
         or node.get("init") is False
         or _allows_extra(node)
         or node.get("keys_schema", {}).get("type") == "nullable"

@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 from typing_extensions import TypedDict, is_typeddict
 
-from actorjobs._codec import LIMITS, TypeCodec, encode_each
+from actorjobs._codec import LIMITS, TypeCodec, decode, encode_each
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.options.unique import digest_default
 from actorjobs._support.annotations import resolve_alias
@@ -288,7 +288,10 @@ class ParametersPayload:
             arguments = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise self._binding_error(error, kwargs) from None
-        return self.codec.encode(self.codec.conform({**self._defaults, **arguments}))
+        values = self.codec.conform({**self._defaults, **arguments})
+        text = self.codec.encode_plain(values)
+        # Decoding copies the values, so that the caller's later changes do not reach the envelope.
+        return self.codec.encode(values) if text is None else (decode(text), text)
 
     def bind_many(self, calls: Sequence[Mapping[str, Any]]) -> Sequence[str]:
         """Encode calls as JSON text. An error includes the invalid call's index."""
