@@ -239,6 +239,7 @@ class Notifier:
 
     async def open(self) -> None:
         """Start publishing notifications, without waiting for a connection."""
+        self._store.dispatches.notifies_on_insert = self._notify_via_store
 
     async def close(self) -> None:
         """Stop publishing notifications."""
@@ -304,7 +305,7 @@ class Notifier:
                 woken.set()
             else:
                 self._clock.call_later(delay + DUE_MARGIN_SECONDS, woken.set)
-        if delay <= 0 and self._notify_via_store and self._store.has_notifications:
+        if delay <= 0 and self._notify_via_store:
             self._store.notify(queue, len(attempts))
 
     def attempt_ended(self, queue: str) -> None:

@@ -273,10 +273,8 @@ class TypeCodec:
         return self.encode_plain(value) or self.encode(value)[1]
 
     def encode_plain(self, value: object) -> str | None:
-        """Serialize a value that `conform` has returned, or return `None` if it needs `encode`.
-
-        Plain JSON survives the round trip, so it does not have to be decoded and compared.
-        """
+        """Serialize a value that `conform` has returned, or return `None` if it needs `encode`."""
+        # Plain JSON survives the round trip, so it does not have to be decoded and compared.
         if self._may_change.keeps_plain_json and is_trivially_valid(value, plain_only=True):
             with suppress(TypeError):  # `encode` raises the error again, with its path.
                 raw = orjson.dumps(value)

@@ -102,8 +102,11 @@ class Events:
                 if getattr(type(subscriber), name) is not getattr(Subscriber, name):
                     self._calls[name].append(getattr(subscriber, name))
 
-    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool = False) -> None:
-        """Report committed dispatches, and notify the workers of the new runs."""
+    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool = False, is_notified: bool = False) -> None:
+        """Report committed dispatches, and notify the workers of the new runs.
+
+        `is_notified` means that the commit has already notified the other processes.
+        """
         groups = defaultdict[tuple[str, float], list[NextAttempt]](list)
         for envelope, result in dispatches:
             if not envelope.after and (result.replaced or not result.existing):
@@ -112,7 +115,10 @@ class Events:
                     delay = max(delay, (envelope.run_at - self._clock.now()).total_seconds())
                 groups[envelope.queue, delay].append(NextAttempt(envelope.queue, envelope.job, result.run_id, 1))
         for (queue, delay), attempts in groups.items():
-            self._notifier.notify(queue, attempts, delay)
+            if is_notified:
+                self._notifier.wake(queue)
+            else:
+                self._notifier.notify(queue, attempts, delay)
         for call in self._calls["accepted"]:
             call(dispatches, in_tx=in_tx)
 

@@ -29,6 +29,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
 from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
+from actorjobs._store.engine.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRejected
@@ -307,7 +308,8 @@ class GroupCommitWriter:
         except StoreUnavailable as error:
             results = await self._retry_accept(envelopes, error)
         pairs = zip(envelopes, results, strict=True)
-        self._events.accepted([(envelope, result) for envelope, result in pairs if isinstance(result, Accepted)])
+        accepted = [(envelope, result) for envelope, result in pairs if isinstance(result, Accepted)]
+        self._events.accepted(accepted, is_notified=isinstance(results, Notified))
         return results
 
     async def _retry_accept(

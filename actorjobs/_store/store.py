@@ -135,7 +135,7 @@ class Store:
         self.sessions = SessionStore(context)
         self.scripts = context.scripts
         self.has_notifications = context.dialect.has_notifications
-        """Whether `notify` reaches other processes."""
+        """Whether idle workers can rely on `notify` instead of polling."""
         self.is_external = isinstance(database, ExternalDatabase)
         """Whether the store uses the connection and the transaction of each caller."""
         self._context = context

@@ -6,6 +6,7 @@ runs before it ends, and a failure discards everything that it has yielded.
 
 from __future__ import annotations
 
+import resource
 import statistics
 import time
 from collections.abc import Callable, Generator
@@ -13,7 +14,17 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from benchmarks.everyday.deployment import CELERY, HUEY, PGQUEUER, PROCRASTINATE, Deployment, System, deploy, stop
+from benchmarks.everyday.deployment import (
+    CELERY,
+    HUEY,
+    PGQUEUER,
+    PROCRASTINATE,
+    Deployment,
+    Process,
+    System,
+    deploy,
+    stop,
+)
 from benchmarks.everyday.wire import counting_proxy
 from benchmarks.harness import servers
 from benchmarks.harness.trial import TrialFailed
@@ -29,6 +40,7 @@ GENERATIONS = 3
 STEPS_PER_GENERATION = 4
 SETTLE_SECONDS = 0.05
 """The time allowed for work that follows a dispatch, such as its notification."""
+TRICKLE_SECONDS = 0.01
 _BYTES = {
     POSTGRESQL: "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables",
     SQLITE: "SELECT (page_count - freelist_count) * page_size "
@@ -76,7 +88,7 @@ def dispatch(command: str, system: System, size: Size) -> Turns:
     """Measure a request with a dispatch, and subtract the same request without it."""
 
     def added(cost: Callable[[bool], float]) -> float:
-        return cost(True) - (0.0 if command == "key" else cost(False))  # `key` has no surrounding transaction.
+        return cost(True) - (cost(False) if command in ("django", "tx") else 0.0)  # Only these have a transaction.
 
     def statements(dispatch: bool) -> float:
         before = proxy.statements
@@ -200,6 +212,63 @@ def idle(system: System, size: Size) -> Turns:
             yield results
 
 
+def result(system: System, size: Size) -> Turns:
+    def seconds(client: Process) -> float:
+        time.sleep(random.uniform(0.02, 0.04))
+        started_at = deployment.request(client, 1)
+        return time.monotonic() - started_at
+
+    random = Random(1)
+    commands = {"alone": "result", "beside a slow run": "result_beside_slow_run"}
+    with deploy(system, POSTGRESQL) as deployment:
+        worker = deployment.start_worker()
+        clients = {label: deployment.start(command) for label, command in commands.items()}
+        for client in clients.values():
+            deployment.request(client, size.scaled(10))
+        yield {}  # Every system warms up before the first timed turn.
+        for _ in range(size.scaled(10) * size.repeat):
+            yield {f"dispatch to result, {label}, ms": 1000 * seconds(client) for label, client in clients.items()}
+        deployment.wait_until_succeeded(worker)
+
+
+def trickle(system: System, size: Size) -> Turns:
+    count = size.scaled(80)
+    with deploy(system, SQLITE) as deployment:
+        client = deployment.start("plain")
+        deployment.request(client, 1)
+        worker = deployment.start_worker()
+        deployment.wait_until_succeeded(worker)
+        yield {}  # Every system warms up before the first timed turn.
+        for _ in range(2 * size.repeat):
+            before = machine.precise_cpu_seconds(worker.pid)
+            times: list[float] = []
+            for _ in range(count):
+                times.append(deployment.request(client, 1))
+                time.sleep(max(times[-1] + TRICKLE_SECONDS - time.monotonic(), 0))
+            deployment.wait_until_succeeded(worker)
+            starts = sorted(deployment.starts())[-count:]
+            latency = statistics.median(start.at - at for start, at in zip(starts, times, strict=True))
+            cpu = machine.precise_cpu_seconds(worker.pid) - before
+            yield {"dispatch to start, ms": 1000 * latency, "worker CPU per run, ms": 1000 * cpu / count}
+
+
+def startup(system: System, size: Size) -> Turns:
+    def milliseconds(command: str, **options: str) -> float:
+        before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        deployment.run(command, **options)
+        return 1000 * (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before)
+
+    with deploy(system, SQLITE) as deployment:
+        for turn in range(1 + 2 * size.repeat):
+            results = {
+                "CPU of --help, ms": milliseconds("help", arguments="actorjobs --help"),
+                # Running a submodule imports its package first.
+                "CPU to import the package, ms": milliseconds("import", arguments="actorjobs._support.__init__"),
+                "CPU to declare a job and a Producer, ms": milliseconds("producer"),
+            }
+            yield results if turn else {}  # The first turn caches the bytecode.
+
+
 def payload(system: System, size: Size) -> Turns:
     count = size.scaled(150)
     server = [] if system is HUEY else [_postgres_pid()]
@@ -211,10 +280,15 @@ def payload(system: System, size: Size) -> Turns:
         yield {}  # Every system warms up before the first timed turn.
         for _ in range(2 * size.repeat):
             before = machine.precise_cpu_seconds(client.pid, worker.pid, *server)
+            client_before = machine.precise_cpu_seconds(client.pid)
             deployment.request(client, count)
             deployment.wait_until_succeeded(worker)
             cpu = machine.precise_cpu_seconds(client.pid, worker.pid, *server) - before
-            yield {"CPU per run, client, worker and server, ms": 1000 * cpu / count}
+            client_cpu = machine.precise_cpu_seconds(client.pid) - client_before
+            yield {
+                "CPU per run, client, worker and server, ms": 1000 * cpu / count,
+                "CPU per run, client, ms": 1000 * client_cpu / count,
+            }
         correct = int(deployment.run("count_results"))
         deployment.check(correct == deployment.dispatched, f"Expected {deployment.dispatched} results, got {correct}.")
 
@@ -234,7 +308,11 @@ def cold(system: System, size: Size) -> Turns:
             first_request(command)
         *_, baseline = first_request("bare_django", dispatch=False)
         *_, memory = first_request("django")
-        yield {"memory added to a Django process, MB": memory - baseline}
+        *_, unused = first_request("django", dispatch=False)
+        yield {
+            "memory added to a Django process, MB": memory - baseline,
+            "memory added before it dispatches, MB": unused - baseline,
+        }
         for _ in range(2 * size.repeat):
             seconds, cpu, _memory = first_request("plain")
             yield {"time to the first dispatch, s": seconds, "CPU to the first dispatch, s": cpu}
@@ -288,11 +366,15 @@ WORKLOADS = (
     Workload("children", children, POSTGRESQL, (CELERY,)),
     Workload("django", partial(dispatch, "django"), POSTGRESQL, (PROCRASTINATE,)),
     Workload("tx", partial(dispatch, "tx"), POSTGRESQL, (PGQUEUER,)),
+    Workload("single", partial(dispatch, "single"), POSTGRESQL, (PGQUEUER,)),
     Workload("key", partial(dispatch, "key"), POSTGRESQL, (PGQUEUER,)),
     Workload("storage", partial(storage, POSTGRESQL), POSTGRESQL, (PROCRASTINATE,)),
     Workload("storage", partial(storage, SQLITE), SQLITE),
     Workload("storage", partial(storage, MARIADB), MARIADB),
     Workload("idle", idle, SQLITE, (HUEY,)),
+    Workload("trickle", trickle, SQLITE, (HUEY,)),
+    Workload("result", result, POSTGRESQL),
     Workload("payload", payload, POSTGRESQL, (HUEY,)),
     Workload("cold", cold, POSTGRESQL, (CELERY, PROCRASTINATE)),
+    Workload("startup", startup, SQLITE),
 )

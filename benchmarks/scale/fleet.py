@@ -9,6 +9,8 @@
 - writers: the commit rate of 32 and 64 writers that use `tx=`, with and without
   notifications. Each flush is delayed by 5 ms. At 1 ms, one Python process is too slow
   to expose commits that block each other.
+- producers: the rate of 64 clients whose inserts may notify, relative to separate
+  notifications. Run it on a server with a synchronous standby too.
 - old: one empty claim per second, after 300,000 runs have finished while an old
   transaction is open.
 - claims: 200 clients claiming from one queue, compared with 10. This requires pgbench
@@ -36,6 +38,7 @@ from importlib import import_module
 from inspect import signature
 from typing import Any, NamedTuple
 from unittest.mock import patch
+from urllib.parse import quote
 
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -202,6 +205,34 @@ async def writers(trial: Trial) -> str:
     return ", ".join(summaries)
 
 
+async def producers(trial: Trial, count: int = 64) -> str:
+    async def rate(*, notifies_on_insert: bool, seconds: float = 1.0) -> float:
+        async def produce(client: aj.Runtime) -> int:
+            client._session.store.dispatches.notifies_on_insert = notifies_on_insert
+            done = 0
+            while time.monotonic() - started_at < seconds:
+                await client.dispatch(lone.envelope(0))
+                done += 1
+            return done
+
+        started_at = time.monotonic()
+        return sum(await asyncio.gather(*map(produce, clients))) / (time.monotonic() - started_at)
+
+    summaries: list[str] = []
+    for commit_ms in (0, 20):
+        options = quote(f"-c commit_siblings=0 -c commit_delay={1000 * commit_ms}")
+        async with AsyncExitStack() as stack:
+            runtimes = (
+                aj.Runtime(store=f"{trial.url}?pool_size=3&options={options}", jobs=[lone]) for _ in range(count)
+            )
+            clients = [await stack.enter_async_context(runtime.client()) for runtime in runtimes]
+            await rate(notifies_on_insert=True, seconds=3)
+            pairs = [(await rate(notifies_on_insert=True), await rate(notifies_on_insert=False)) for _ in range(7)]
+        ratio = statistics.median(together / separate for together, separate in pairs)
+        summaries.append(f"flushes delayed by {commit_ms} ms: {ratio:.0%} of {pairs[-1][1]:,.0f} dispatches/s")
+    return ", ".join(summaries)
+
+
 async def old(trial: Trial, runs: int = 300_000) -> str:
     holder = await asyncpg.connect(trial.url)
     await holder.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
@@ -301,6 +332,7 @@ TRIALS: dict[str, Callable[[Trial], Awaitable[str]]] = {
     "lone": lone_runs,
     "busy": busy,
     "writers": writers,
+    "producers": producers,
     "old": old,
     "claims": claims,
     "pause": pause,

@@ -244,3 +244,23 @@ async def test_doctor_warns(primary: str, options: str, expected: str) -> None:
     finding = await diagnose_replication(as_role(primary, "reader") + options)
     assert finding.level == "warning"
     assert expected in finding.message
+
+
+async def test_dispatch_that_waits_for_the_standby_blocks_no_notification(primary: str) -> None:
+    async with open_clients(primary, "client") as (_, client):
+        dispatch = asyncio.create_task(client.accept(plain.envelope()))
+        while not await fetch_value(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
+            await asyncio.sleep(0.01)
+        # A commit with a notification locks database 0.
+        locks = await fetch_value(primary, "SELECT count(*) FROM pg_locks WHERE locktype = 'object' AND objid = 0")
+        await assert_unacknowledged(primary, dispatch)
+    assert locks == 0
+
+
+async def test_role_that_cannot_read_the_workers_can_dispatch(primary: str) -> None:
+    await fetch_value(primary + LOCAL, "REVOKE SELECT ON actorjobs_workers FROM jobs_producer")
+    try:
+        async with aj.Runtime(store=as_role(primary, "producer") + LOCAL, jobs=[plain]).client() as client:
+            assert not (await client.accept(plain.envelope())).existing
+    finally:
+        await fetch_value(primary + LOCAL, "GRANT SELECT ON actorjobs_workers TO jobs_producer")

@@ -70,7 +70,7 @@ async def recording(url: str) -> AsyncGenerator[tuple[str, list[str]]]:
 
 
 @pytest.mark.parametrize("entry_point", ["plain", "async tx", "sync tx"])
-async def test_dispatch_is_one_statement_and_a_notification(postgres_url: str, entry_point: str) -> None:
+async def test_dispatch_is_one_statement_and_at_most_a_notification(postgres_url: str, entry_point: str) -> None:
     async with recording(postgres_url) as (url, commands), aj.Runtime(store=url, jobs=[noop]).client() as runtime:
         engine = create_engine(make_url(url).set(drivername="postgresql+psycopg"))
 
@@ -87,11 +87,15 @@ async def test_dispatch_is_one_statement_and_a_notification(postgres_url: str, e
             else:
                 async with AsyncSession(runtime.store.engine) as session, session.begin():
                     await noop.options(tx=session, **options).dispatch(1)
-            await until(lambda: len(commands) > 1 and commands[-1] == "SELECT" and runtime.store.is_idle)
+            if entry_point != "plain":
+                await until(lambda: commands[-1] == "SELECT")
+            await until(lambda: all(task.get_name() != "actorjobs-notify" for task in asyncio.all_tasks()))
             return list(commands)
 
         def expected(insert: str) -> list[str]:
-            return [insert, "SELECT"] if entry_point == "plain" else ["BEGIN", insert, "COMMIT", "SELECT"]
+            if entry_point != "plain":
+                return ["BEGIN", insert, "COMMIT", "SELECT"]
+            return [insert] if insert == "INSERT" else [insert, "SELECT"]
 
         try:
             await dispatch()
@@ -101,6 +105,28 @@ async def test_dispatch_is_one_statement_and_a_notification(postgres_url: str, e
             assert await dispatch(idempotency_key="k", key_expires_in=60) == expected("SELECT")
         finally:
             await asyncio.to_thread(engine.dispose)
+
+
+@pytest.mark.parametrize("options", ["", "?prepared_statements=off"])
+@pytest.mark.parametrize("is_contended", [False, True])
+async def test_plain_dispatch_notifies_exactly_once(postgres_url: str, options: str, is_contended: bool) -> None:
+    import asyncpg
+
+    topics: list[str] = []
+    listener = await asyncpg.connect(postgres_url)
+    try:
+        await listener.add_listener("actorjobs", lambda *arguments: topics.append(arguments[-1]))
+        if is_contended:  # Another dispatch is committing with its notification.
+            await listener.execute("SELECT pg_advisory_lock(hashtextextended('actorjobs notify', 0))")
+        async with aj.Runtime(store=postgres_url + options, jobs=[noop]).client() as runtime:
+            due = noop.envelope(1)
+            assert [(await runtime.dispatch(due)).existing for _ in range(2)] == [False, True]
+            await noop.options(delay=60).dispatch(2)
+        await listener.execute("NOTIFY actorjobs, 'end'")
+        await until(lambda: "end" in topics)
+    finally:
+        await listener.close()
+    assert topics == ["default/default", "end"]
 
 
 async def count_questions(connection: AsyncConnection) -> int:

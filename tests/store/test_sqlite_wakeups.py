@@ -8,17 +8,24 @@ import socket
 import sqlite3
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
 from sqlalchemy import create_engine
 
+import actorjobs as aj
+from actorjobs._model.claims import ClaimRequest
 from actorjobs._store import Store
 from actorjobs._store.backends.sqlite import database, wakeups
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores
 from tests.store.test_sqlite import database_path
+from tests.support.waiting import until
+
+
+@aj.job("wakeups:noop", queue="mail")
+async def noop() -> None: ...
 
 
 @asynccontextmanager
@@ -91,7 +98,7 @@ async def test_listener_stops_polling_if_the_commit_never_comes(
     stores: Stores, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wakeups, "WATCH_SECONDS", 0)
-    listener = wakeups.WakeupListener()
+    listener = wakeups.WakeupListener(lambda _topic: None)
     await stores.opened(sqlite_url)
     with listener.bind(str(database_path(sqlite_url)), "worker"):
         wakeups.wake_workers(wakeups.wakeup_directory(str(database_path(sqlite_url))), wakeups.PENDING)
@@ -141,3 +148,49 @@ async def test_socket_has_the_permissions_of_the_file(
     async with listening(store):
         [path] = sockets(sqlite_url)
         assert [item.stat().st_mode & 0o777 for item in (path, path.parent)] == [mode, directory_mode]
+
+
+@pytest.mark.parametrize("kind", ["plain", "keyed", "many", "tx"])
+async def test_dispatch_is_not_throttled(
+    stores: Stores, sqlite_url: str, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(database, "POLL_SECONDS", 3600)
+    monkeypatch.setattr(wakeups, "WATCH_SECONDS", 3600)
+    worker = await stores.opened(sqlite_url, namespace="default")
+    async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, listening(worker) as notified:
+        await client.queues.pause("mail")
+        await notified.wait()
+        for number in range(3):
+            notified.clear()
+            if kind == "tx":
+                async with client.store.engine.begin() as connection:
+                    await noop.options(tx=connection).dispatch()
+            elif kind == "keyed":
+                await noop.options(idempotency_key=str(number)).dispatch()
+            else:
+                await client.dispatch_many([noop.envelope() for _ in range(2 if kind == "many" else 1)])
+            await until(notified.is_set)
+
+
+async def test_plain_dispatch_sends_one_signal_and_few_workers_get_its_topic(sqlite_url: str) -> None:
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        workers = [stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)) for _ in range(6)]
+        async with aj.Runtime(store=sqlite_url, jobs=[noop]).client():
+            wakeup_path(sqlite_url).mkdir()
+            patch.chdir(wakeup_path(sqlite_url))
+            for number, worker in enumerate(workers):
+                worker.setblocking(False)
+                worker.bind(str(number))
+            await noop.dispatch()
+        assert sorted(worker.recv(100) for worker in workers) == [b"c"] * 2 + [b"tdefault/mail"] * 4
+        with pytest.raises(BlockingIOError):
+            workers[0].recv(100)
+
+
+async def test_lone_claim_reports_the_next_due_time(stores: Stores, sqlite_url: str) -> None:
+    store = await stores.opened(sqlite_url)
+    await store.dispatches.insert([noop.envelope(), noop.options(delay=3600).envelope()])
+    request = ClaimRequest(queue="mail", jobs={noop.name: 1}, limit=10, include_next_due=False)
+    [result] = await store.attempts.claim_due([request], "worker")
+    assert len(result.claims) == 1
+    assert result.next_due == pytest.approx(3600, abs=600)

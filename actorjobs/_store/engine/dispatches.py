@@ -20,13 +20,17 @@ from actorjobs._store.context import StoreContext, delete_runs
 from actorjobs._store.engine.extensions import AdmissionPolicy
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import Atomic, LockTimeout
-from actorjobs._store.sql.new_rows import LARGE_INSERT_SIZE, NewRows, envelopes_to_rows
+from actorjobs._store.sql.new_rows import LARGE_INSERT_SIZE, NewRows, NewRun, envelopes_to_rows
 from actorjobs._store.user_transactions import FastPath, UserTransactions
-from actorjobs.errors import InvalidOption, StoreUnavailable
+from actorjobs.errors import InvalidOption, StorePermissionDenied, StoreUnavailable
 
 RETRY_LOCK_TIMEOUT = 0.1
 
 CONFLICT_VANISHED = "The run that conflicts with this dispatch kept disappearing. Dispatch again."
+
+
+class Notified(list[Accepted]):
+    """The results of an insert whose commit has already notified the workers."""
 
 
 class Dispatches:
@@ -36,11 +40,14 @@ class Dispatches:
         self._context = context
         self._user_transactions = user_transactions
         self._admission = admission
+        self.notifies_on_insert = False
+        """Whether `insert` may notify the workers itself, and return `Notified`."""
 
     async def insert(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         """Insert envelopes independently, returning a result or an error for each."""
         database = self._context.database
-        fast_path = self._fast_path(envelopes)
+        can_notify = self._can_notify(envelopes)
+        fast_path = partial(self._insert_and_notify, envelopes) if can_notify else self._fast_path(envelopes)
         try:
             if fast_path is not None:
                 results = await database.write(lambda connection: fast_path(connection, None), only="one statement")
@@ -51,10 +58,34 @@ class Dispatches:
                     lambda connection: self._accept_plain(connection, envelopes), only="one statement"
                 )
             return await database.write(lambda connection: self.accept_each(connection, envelopes))
+        except StorePermissionDenied:
+            if not can_notify:
+                raise
+            self.notifies_on_insert = False  # The role may be allowed to insert runs, but not to read the workers.
+            return await self.insert(envelopes)
         except LockTimeout:
             if not self._admission.is_needed(envelopes):
                 raise
             return [await self._retry_individually(envelope) for envelope in envelopes]
+
+    def _can_notify(self, envelopes: Sequence[Envelope]) -> bool:
+        """Return whether the envelopes are one plain, due run whose commit can notify the workers."""
+        if not (len(envelopes) == 1 and self.notifies_on_insert and self._context.dialect.can_notify_on_insert):
+            return False
+        return not (envelopes[0].delay or envelopes[0].run_at or self._admission.is_needed(envelopes))
+
+    def _insert_and_notify(
+        self, envelopes: Sequence[Envelope], connection: Connection, _schema: object
+    ) -> Sequence[Accepted] | None:
+        context = self._context
+        new = self._prepare_one(envelopes)
+        if (
+            new is None
+            or (is_notified := context.dialect.insert_and_notify(connection, context.namespace, new)) is None
+        ):
+            return None
+        results = [Accepted(run_id=new[1]["id"], existing=False)]
+        return Notified(results) if is_notified else results
 
     def _fast_path(self, envelopes: Sequence[Envelope]) -> FastPath[Sequence[Accepted]] | None:
         """Return a function that tries the optimistic insert, if the envelopes allow it."""
@@ -69,18 +100,21 @@ class Dispatches:
         self, envelopes: Sequence[Envelope], connection: Connection, schema: object
     ) -> Sequence[Accepted] | None:
         context = self._context
+        new = self._prepare_one(envelopes)
+        if new is not None and context.dialect.try_insert_one(
+            connection, context.namespace, new, lock_timeout=self._admission.lock_timeout(new[0]), schema=schema
+        ):
+            return [Accepted(run_id=new[1]["id"], existing=False)]
+        return None
+
+    def _prepare_one(self, envelopes: Sequence[Envelope]) -> NewRun | None:
+        """Return the only envelope with its encrypted row, or `None` if it is invalid."""
+        cipher = self._context.cipher
         [envelope] = shared_views(envelopes)
         [row] = envelopes_to_rows(envelopes)
         if isinstance(row, Exception):
             return None
-        if context.cipher.keys is not None:
-            row = context.cipher.encrypt_row(envelope.job, row["id"], row)
-        timeout = self._admission.lock_timeout(envelope)
-        if context.dialect.try_insert_one(
-            connection, context.namespace, (envelope, row), lock_timeout=timeout, schema=schema
-        ):
-            return [Accepted(run_id=row["id"], existing=False)]
-        return None
+        return envelope, row if cipher.keys is None else cipher.encrypt_row(envelope.job, row["id"], row)
 
     def _accept_plain(self, connection: Connection, envelopes: Sequence[Envelope]) -> list[Accepted | Exception]:
         """Insert envelopes whose only possible conflict is a repeat of their run ID."""

@@ -51,6 +51,8 @@ class Dialect(ABC):
     """Whether opening a store brings its schema up to date."""
     build_indexes: Callable[[Database], Awaitable[None]] | None = None
     """A function that builds indexes after an upgrade, if a migration would block writes to do so."""
+    can_notify_on_insert = False
+    """Whether `insert_and_notify` is implemented."""
     has_notifications = False
     """Whether the database can notify other processes of commits. If not, they poll."""
     has_pipelining = False
@@ -105,6 +107,14 @@ class Dialect(ABC):
     def can_insert_one(self, envelope: Envelope) -> bool:
         """Return `True` if `try_insert_one` supports the envelope."""
         return False
+
+    def insert_and_notify(self, connection: Connection, namespace: str, new: NewRun) -> bool | None:
+        """Insert a due run without keys, as the only statement of a store transaction.
+
+        Returns:
+            Whether the commit notifies the workers, or `None` if the run ID is in use.
+        """
+        raise NotImplementedError
 
     def try_insert_one(
         self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None

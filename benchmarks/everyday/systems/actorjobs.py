@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from datetime import UTC, datetime
 from typing import Any
@@ -27,7 +28,7 @@ def perform_in_child(number: int, data: dict[str, Any]) -> Any:
 
 
 job: Any = perform_in_child if SETTINGS.is_large else perform
-if SETTINGS.command != "django":  # The Django integration builds its own runtime.
+if SETTINGS.command not in ("django", "producer"):  # The Django integration builds its own runtime.
     runtime = aj.Runtime(store=SETTINGS.store, jobs=[job], queues={"default": SETTINGS.concurrency})
 
 
@@ -39,6 +40,32 @@ def plain() -> None:
 async def burst() -> None:
     async with runtime.client():
         await application.serve_async(lambda number: job.dispatch(number, PAYLOAD), in_flight=application.IN_FLIGHT)
+
+
+async def single() -> None:
+    async with runtime.client():
+        await application.serve_async(lambda number: job.dispatch(number, PAYLOAD))
+
+
+async def _get_result(number: int | None) -> None:
+    await (await job.dispatch(number, PAYLOAD)).result()
+
+
+async def result() -> None:
+    async with runtime.client():
+        await application.serve_async(_get_result)
+
+
+async def result_beside_slow_run() -> None:
+    async with runtime.client():
+        slow = await job.options(delay=_HOUR).dispatch(-1, PAYLOAD)
+        waiting = asyncio.create_task(slow.result())
+        await application.serve_async(_get_result)
+        waiting.cancel()
+
+
+def producer() -> None:
+    aj.Producer("amqp://localhost")
 
 
 async def key() -> None:

@@ -37,6 +37,11 @@ async def work() -> None:
     await queuer.qm.run(batch_size=SETTINGS.concurrency)
 
 
+async def single() -> None:
+    _, queries = await _connect()
+    await application.serve_async(lambda number: queries.enqueue("work", _encode(number)))
+
+
 async def key() -> None:
     _, queries = await _connect()
     await application.serve_async(lambda number: queries.enqueue("work", _encode(number), dedupe_key=f"order-{number}"))

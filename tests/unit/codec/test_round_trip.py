@@ -13,7 +13,16 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer, PrivateAttr, TypeAdapter
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    PrivateAttr,
+    StringConstraints,
+    TypeAdapter,
+)
 
 import actorjobs as aj
 from actorjobs._codec import TypeCodec
@@ -258,3 +267,34 @@ def test_untyped_model_is_checked_against_its_own_class() -> None:
         result_codec(Any).encode(Price(cents=5))
     with pytest.raises(aj.ResultInvalid, match=r"message\.tea\.margin"):
         fake_context(messages={"offers": [{"tea": Offer(margin=30)}]})
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "is_plain"),
+    [
+        (dict[str, Any], {"a": [1, 2.5, None, {"b": "c"}]}, True),
+        (list[float] | None, [1], True),
+        (dict[str, Any], {"a": {1: 2}}, False),
+        (dict[str, Any], {"a": NOW}, False),
+        (dict[str, Any], {"a": float("nan")}, False),
+        (dict[str, Any], {"a": 2**64}, False),
+        (dict[str, Any], {"a": "\0"}, False),
+        (Annotated[int, AfterValidator(lambda euros: euros * 100)], 1, False),
+        (Annotated[int, PlainSerializer(str)], 1, False),
+        (Annotated[str, StringConstraints(pattern="^a$", to_upper=True)], "a", False),
+    ],
+)
+def test_only_plain_json_skips_the_round_trip(annotation: object, value: object, is_plain: bool) -> None:
+    codec = TypeCodec(annotation, what="payload")
+    value = codec.conform(value)
+    assert codec.encode_plain(value) == (codec.encode(value)[1] if is_plain else None)
+
+
+def test_envelope_does_not_share_plain_arguments_with_the_caller() -> None:
+    @aj.job("plain")
+    async def plain(data: dict[str, Any]) -> None: ...
+
+    items = [1]
+    envelope = plain.envelope({"items": items})
+    items.append(2)
+    assert envelope.payload == {"data": {"items": [1]}}

@@ -3,6 +3,7 @@
 `LISTEN` and `NOTIFY` only wake workers early, so a lost notification delays a run by at
 most one poll interval. `NOTIFY` is sent in a separate transaction after the commit,
 because PostgreSQL serializes the commits of transactions that contain a notification.
+The exception is `PostgresDialect.insert_and_notify`.
 """
 
 from __future__ import annotations

@@ -42,6 +42,7 @@ from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.indexes import build_indexes
 from actorjobs._store.backends.postgres.schema import PostgresSchema
+from actorjobs._store.backends.postgres.standby import HAS_SYNCHRONOUS_STANDBY
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid, read_id
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -242,9 +243,21 @@ SELECT count(*), set_config('lock_timeout', (SELECT setting FROM previous), true
 """
 
 
+_RUN_RECIPIENTS = _RECIPIENTS.format(
+    named=_count_recipients(1), namespace="actorjobs_runs.namespace", padded_queue="' ' || actorjobs_runs.queue || ' '"
+)
+# A commit with a notification holds a server-wide lock until it is durable. The advisory lock
+# admits one such dispatch at a time, so dispatches do not queue up. A synchronous standby would
+# prolong the lock by a round trip, and a full notification queue would fail the commit.
+_TRY_NOTIFY = f"""CASE WHEN {HAS_SYNCHRONOUS_STANDBY} THEN false
+  WHEN NOT pg_try_advisory_xact_lock(hashtextextended('actorjobs notify', 0)) THEN false
+  WHEN pg_notification_queue_usage() > 0.5 THEN false
+  ELSE pg_notify('{CHANNEL}', concat_ws(' ', namespace || '/' || queue, {_RUN_RECIPIENTS})) IS NOT NULL END"""
+
+
 @cache
-def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None) -> TextClause:
-    """Build the statement of `try_insert_one`, whose first column counts the new rows."""
+def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None, returning: str = "1") -> TextClause:
+    """Build the insert of one run. By default, its first column counts the new rows."""
     insert = build_single_insert(
         names,
         # With an unqualified name, a search path without the table would abort the
@@ -261,7 +274,7 @@ def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None) -> TextC
             f"NOT EXISTS (SELECT 1 FROM {schema}actorjobs_jobs "
             "WHERE namespace = :namespace AND name = :job AND original_name IS NOT NULL)"
         )
-    conditions = "ON CONFLICT DO NOTHING RETURNING 1"
+    conditions = f"ON CONFLICT DO NOTHING RETURNING {returning}"
     if checks:
         conditions = f"WHERE {' AND '.join(checks)} {conditions}"
     template = _WITH_LOCK_TIMEOUT if "lock_timeout" in names else "{insert} {conditions}"
@@ -487,6 +500,7 @@ class PostgresDialect(Dialect):
 
     build_indexes = staticmethod(build_indexes)
     has_notifications = True
+    can_notify_on_insert = True
     has_pipelining = True
     syntax = SYNTAX
     insert_into = staticmethod(postgresql.insert)
@@ -574,6 +588,11 @@ class PostgresDialect(Dialect):
         if lock_timeout is not None:
             values["lock_timeout"] = f"{1000 * lock_timeout:.0f}ms"
         return any(row[0] for row in list(connection.execute(_build_insert_one(tuple(values), schema), values)))
+
+    def insert_and_notify(self, connection: Connection, namespace: str, new: NewRun) -> bool | None:
+        values = present_values(namespace, new) | self._time_parameters()
+        rows = list(connection.execute(_build_insert_one(tuple(values), None, _TRY_NOTIFY), values))
+        return bool(rows[0][0]) if rows else None
 
     def claim_due(
         self, connection: Connection, namespace: str, requests: Sequence[ClaimRequest], owner: str

@@ -9,7 +9,7 @@ from sqlalchemy.engine import URL
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
-from actorjobs._store.backends.sqlite.wakeups import COMMITTED, wake_workers_of
+from actorjobs._store.backends.sqlite.wakeups import TOPIC, wake_workers_of
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
@@ -32,7 +32,7 @@ def _create_dialect(clock: Clock) -> Dialect:
 
 
 def _notify(driver_connection: Any, topic: str, count: float) -> None:
-    wake_workers_of(driver_connection, COMMITTED)
+    wake_workers_of(driver_connection, TOPIC + topic.encode())
 
 
 async def _read_file_info(database: Database) -> FileInfo | None:

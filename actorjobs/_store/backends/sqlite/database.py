@@ -32,7 +32,14 @@ from sqlalchemy.pool import StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
-from actorjobs._store.backends.sqlite.wakeups import WakeupListener, wake_workers, wakeup_directory
+from actorjobs._store.backends.sqlite.wakeups import (
+    COMMITTED,
+    SIGNAL_KEY,
+    TOPIC,
+    WakeupListener,
+    wake_workers,
+    wakeup_directory,
+)
 from actorjobs._store.backends.sqlite.wal import WalPurge
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import metadata
@@ -64,7 +71,7 @@ LOCK_TIMEOUT_SECONDS = 4.0
 A blocked heartbeat must fail before the default lease is overdue.
 """
 POLL_SECONDS = 0.025
-"""The minimum interval between notifications, and the poll interval if a commit is due."""
+"""The minimum interval between wake-ups of all queues, and the poll interval if a commit is due."""
 LOCK_RETRY_SECONDS = 0.001
 MAX_REBUILD_BYTES = 64 << 20
 """The maximum size of a file that `wipe` rebuilds.
@@ -156,6 +163,7 @@ class SqliteDatabase:
         self._async_engine: AsyncEngine | None = None
         self._wakeups = None if self._in_memory else wakeup_directory(str(self.url.database))
         self._socket_name = secrets.token_hex(6)
+        self._topics: set[str] = set()
         if not self._in_memory:
             _open_databases.add(self)
 
@@ -181,15 +189,19 @@ class SqliteDatabase:
         return await self._run_in_thread(self._writer, partial(self._write, work))
 
     def _write(self, work: Callable[[Connection], T]) -> T:
-        def count_changes(connection: Connection) -> tuple[T, bool]:
+        def with_signal(connection: Connection) -> tuple[T, bytes | None]:
             raw: Any = connection.connection.driver_connection
             before = raw.total_changes
-            return work(connection), raw.total_changes != before
+            return work(connection), connection.info.pop(SIGNAL_KEY, COMMITTED) if raw.total_changes != before else None
 
-        result, has_changed = self._transact(self._writer_engine, count_changes)
-        if has_changed and self._wakeups is not None:
-            wake_workers(self._wakeups, skip=self._socket_name)
+        result, signal = self._transact(self._writer_engine, with_signal)
+        if signal is not None:
+            self._wake_workers(signal)
         return result
+
+    def _wake_workers(self, signal: bytes) -> None:
+        if self._wakeups is not None:
+            wake_workers(self._wakeups, signal, skip=self._socket_name)
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         return await self._run_in_thread(self._readers, partial(self._transact, self._reader_engine, work))
@@ -235,7 +247,7 @@ class SqliteDatabase:
                 raw: Any = connection.connection.driver_connection
                 return int(raw.execute("PRAGMA data_version").fetchone()[0])
 
-        listener = WakeupListener()
+        listener = WakeupListener(on_notification)
         with nullcontext() if self._in_memory else listener.bind(str(self.url.database), self._socket_name):
             last_version = await self._run_in_thread(self._writer, read_version)
             on_notification(None)
@@ -246,10 +258,17 @@ class SqliteDatabase:
                 if version != last_version:
                     last_version = version
                     on_notification(None)
-                    await asyncio.sleep(POLL_SECONDS)  # A busy process would wake this one with every commit.
+                    await listener.throttle(POLL_SECONDS)  # A busy process would wake this one with every commit.
 
     def notify(self, topic: str, count: float) -> None:
-        """Do nothing, because every commit signals the other processes."""
+        """Signal the workers, at most once per topic and iteration of the event loop."""
+        if not self._topics:
+            asyncio.get_running_loop().call_soon(self._send_topics)
+        self._topics.add(topic)
+
+    def _send_topics(self) -> None:
+        while self._topics:
+            self._wake_workers(TOPIC + self._topics.pop().encode())
 
     async def wipe(self, *, erased: bool) -> str | None:
         """Purge deleted data from the database's files.

@@ -17,7 +17,7 @@ from sqlalchemy.dialects import sqlite
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
-from actorjobs._store.backends.sqlite.wakeups import PENDING, wake_workers_of
+from actorjobs._store.backends.sqlite.wakeups import PENDING, SIGNAL_KEY, TOPIC, wake_workers_of
 from actorjobs._store.schema.columns import from_micros, read_id, to_bytes, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -166,6 +166,7 @@ class SqliteDialect(Dialect):
     """
 
     auto_migrate = True
+    can_notify_on_insert = True
     has_statistics = False
     syntax = SYNTAX
     max_insert_size = 5_000
@@ -189,6 +190,12 @@ class SqliteDialect(Dialect):
         cursor.execute("RELEASE many")
         return [True] * len(rows)
 
+    def insert_and_notify(self, connection: Connection, namespace: str, new: NewRun) -> bool | None:
+        if not any(self.add_runs(connection, namespace, [new])):
+            return None
+        connection.info[SIGNAL_KEY] = TOPIC + f"{namespace}/{new[0].queue}".encode()
+        return True
+
     def find_by_key(
         self, connection: Connection, namespace: str, column: KeyColumn, ranges: Collection[KeyRange], *, latest: bool
     ) -> Collection[str]:
@@ -210,7 +217,7 @@ class SqliteDialect(Dialect):
         now = to_micros(self._clock.now())
         jobs = orjson.dumps(dict(request.jobs)).decode()
         where = {"ns": namespace, "queue": request.queue, "now": now, "limit": request.limit, "jobs": jobs}
-        if connection.exec_driver_sql(_IS_PAUSED, (namespace, request.queue)).first() is not None:
+        if _fetch(connection, _IS_PAUSED, (namespace, request.queue)):
             return ClaimResult(claims=())
         query = _DUE_POISON_CANDIDATES if request.poison_candidates else _DUE
         cursor = self._cursors[namespace, request.queue, request.poison_candidates]
@@ -220,25 +227,33 @@ class SqliteDialect(Dialect):
             if search.is_complete
             else {f"since{priority}": to_micros(moment) for priority, moment in enumerate(search.since)}
         )
-        rows = connection.exec_driver_sql(query, where | since).fetchall()
+        rows = _fetch(connection, query, where | since)
         if rows:
             _driver_cursor(connection).executemany(_CLAIM, [(now, owner, row[_ID_INDEX]) for row in rows])
         claimed_at = from_micros(now)
         claims = [waiting_row_to_claim(row, owner, claimed_at, from_micros) for row in rows]
         scanned_until = claimed_at if len(claims) < request.limit else None
         cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), scanned_until)
-        if claims or request.poison_candidates:
+        # After several runs, more may have arrived. A lone run is not worth a second transaction.
+        if request.poison_candidates or len(claims) >= (1 if request.include_next_due else min(2, request.limit)):
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
-        return self.next_due(connection, namespace, request.queue)
+        rest = self._next_due(connection, namespace, request.queue, now)
+        return (
+            ClaimResult(claims=claims, next_due=0.0 if rest.has_poison_candidates else rest.next_due)
+            if claims
+            else rest
+        )
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
-        now = to_micros(self._clock.now())
+        return self._next_due(connection, namespace, queue, to_micros(self._clock.now()))
+
+    def _next_due(self, connection: Connection, namespace: str, queue: str, now: int) -> ClaimResult:
         where = {"ns": namespace, "queue": queue, "now": now}
-        due = connection.exec_driver_sql(_NEXT, where).scalar()
+        [(due,)] = _fetch(connection, _NEXT, where)
         return ClaimResult(
             claims=(),
             next_due=None if due is None else (from_micros(due) - from_micros(now)).total_seconds(),
-            has_poison_candidates=connection.exec_driver_sql(_POISON_CANDIDATE_DUE, where).first() is not None,
+            has_poison_candidates=bool(_fetch(connection, _POISON_CANDIDATE_DUE, where)),
         )
 
     def set_keys(
@@ -253,8 +268,7 @@ class SqliteDialect(Dialect):
     ) -> list[RunState | None]:
         rows = [pack_row(attempts, settled_row(settlement, self.cipher)) for settlement in settlements]
         owners = orjson.dumps(list({row["owner"] for row in rows})).decode()
-        to_cancel = connection.exec_driver_sql(_TO_CANCEL, (owners,))
-        cancel_reasons: dict[bytes, str | None] = {row[0]: row[1] for row in to_cancel}
+        cancel_reasons: dict[bytes, str | None] = dict(_fetch(connection, _TO_CANCEL, (owners,)))
         now = to_micros(self._clock.now())
         cursor = _driver_cursor(connection)
         for row in rows:
@@ -335,6 +349,12 @@ def _driver_cursor(connection: Connection) -> sqlite3.Cursor:
     """
     cursor: Any = connection.connection.cursor()
     return cursor  # type: ignore[no-any-return]
+
+
+def _fetch(connection: Connection, statement: str, values: Any) -> list[Any]:
+    cursor = _driver_cursor(connection)
+    cursor.execute(statement, values)
+    return cursor.fetchall()
 
 
 def _changes_row(cursor: sqlite3.Cursor, statement: str, values: Any) -> bool:

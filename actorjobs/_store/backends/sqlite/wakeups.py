@@ -1,8 +1,11 @@
 """Wake the workers of a SQLite file through Unix sockets.
 
 Each worker binds a datagram socket in a directory next to the file. A process that has
-written to the file sends one byte to each socket. A signal is only a hint: without it,
+written to the file sends a signal to each socket. A signal is only a hint: without it,
 a worker finds the run with its next poll.
+
+A signal with a topic wakes one queue at once. Any other commit may concern every queue,
+so workers throttle those signals.
 """
 
 from __future__ import annotations
@@ -10,18 +13,29 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import random
 import socket
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
 from actorjobs._support import platform
+from actorjobs._tasks import wait_for_event
 
 COMMITTED = b"c"
 PENDING = b"p"
 """The signal for a write in an application's transaction, which has no commit event."""
+TOPIC = b"t"
+"""The prefix of a topic that has due runs."""
+SIGNAL_KEY = "actorjobs_signal"
+"""The key in `Connection.info` of a signal that replaces `COMMITTED` for the open transaction."""
 
+MAX_RECIPIENTS = 4
+"""The number of workers that get a topic. Each of them takes the write lock to try a claim."""
+MIN_BUFFERED_SIGNALS = 10
+"""The number of signals that can fill a socket's buffer (`max_dgram_qlen` on Linux)."""
+MAX_SIGNAL_BYTES = 1024
 WATCH_SECONDS = 3.0
 """The time for which a worker keeps checking the file after a `PENDING` signal."""
 FIRST_CHECK_SECONDS = 0.002
@@ -29,6 +43,8 @@ STALE_SECONDS = 60.0
 """The age above which a socket that refuses signals cannot be one that is being bound."""
 MAX_ADDRESS_BYTES = 100
 """The size of `sun_path`, which is 104 bytes on macOS and 108 on Linux, with a margin."""
+
+_random = random.Random()
 
 
 def wakeup_directory(database: str) -> str:
@@ -41,8 +57,11 @@ def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None 
         names = [name for name in os.listdir(directory) if name != skip]
         if not names:
             return
+        _random.shuffle(names)
         with platform.create_unix_datagram_socket() as sender:
-            for name in names:
+            for index, name in enumerate(names):
+                if index == MAX_RECIPIENTS and signal.startswith(TOPIC):
+                    signal = COMMITTED
                 # A worker whose buffer is full is about to wake up anyway.
                 with suppress(OSError), _address(directory, name) as address:
                     try:
@@ -90,7 +109,9 @@ def _share_like(database: str, directory: str, address: str) -> None:
 class WakeupListener:
     """The socket of one worker. Without a bound socket, the worker falls back to polling."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_topic: Callable[[str], None]) -> None:
+        self._on_topic = on_topic
+        self._expects_commit = asyncio.Event()
         self._signaled = asyncio.Event()
         self._pending_at = -math.inf
         self._is_bound = True
@@ -117,11 +138,25 @@ class WakeupListener:
                     os.unlink(os.path.join(directory, name))
 
     def _receive(self, receiver: socket.socket) -> None:
+        signals: list[bytes] = []
         with suppress(BlockingIOError):
             while True:
-                if receiver.recv(1) == PENDING:
-                    self._pending_at = time.monotonic()
-        self._signaled.set()
+                signals.append(receiver.recv(MAX_SIGNAL_BYTES))
+        if len(signals) >= MIN_BUFFERED_SIGNALS:  # A topic may have been dropped.
+            self._signaled.set()
+        if PENDING in signals:
+            self._pending_at = time.monotonic()
+            self._expects_commit.set()
+        for signal in set(signals):
+            if signal.startswith(TOPIC):
+                self._on_topic(signal.removeprefix(TOPIC).decode(errors="replace"))
+            else:
+                self._signaled.set()
+
+    async def throttle(self, seconds: float) -> None:
+        """Ignore `COMMITTED` for a while, or until an application's transaction dispatches."""
+        await asyncio.sleep(FIRST_CHECK_SECONDS)
+        await wait_for_event(self._expects_commit, seconds - FIRST_CHECK_SECONDS)
 
     async def wait(self, interval: float) -> None:
         """Wait for a signal, or for up to `interval` seconds while a commit is expected."""
@@ -132,3 +167,4 @@ class WakeupListener:
             async with asyncio.timeout(timeout if elapsed < WATCH_SECONDS or not self._is_bound else None):
                 await self._signaled.wait()
         self._signaled.clear()
+        self._expects_commit.clear()
