@@ -75,11 +75,11 @@ async def test_old_wait_does_not_delay_a_new_one(
         slow = await noop.options(delay=3600).dispatch()
         old = asyncio.create_task(client.runs._results.wait_until_finished(slow.id, None, since=-YEAR))
         async with client.batch("one") as batch:
-            await batch.add(envelope := noop.envelope())
+            run = await batch.dispatch(noop)
         waits = {
-            "result": lambda: client.runs.wait(envelope.id),
-            "events": lambda: consume(client.runs.events(envelope.id)),
-            "stream": lambda: consume(client.runs.read_stream(envelope.id)),
+            "result": lambda: client.runs.wait(run.id),
+            "events": lambda: consume(client.runs.events(run.id)),
+            "stream": lambda: consume(client.runs.read_stream(run.id)),
             "batch": lambda: consume(client.batches.events(batch.id)),
         }
         new = asyncio.create_task(waits[kind]())

@@ -156,7 +156,7 @@ async def test_dispatch_is_not_throttled(
 ) -> None:
     monkeypatch.setattr(database, "POLL_SECONDS", 3600)
     monkeypatch.setattr(wakeups, "WATCH_SECONDS", 3600)
-    worker = await stores.opened(sqlite_url, namespace="default")
+    worker = await stores.opened(sqlite_url)
     async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, listening(worker) as notified:
         await client.queues.pause("mail")
         await notified.wait()
