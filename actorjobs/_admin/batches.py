@@ -20,19 +20,20 @@ from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Batch, JobContext, Unique, build_request, check_text, unique_digest
-from actorjobs._jobs.context import ContextInternals, current_context, running_context
+from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.dispatch.batch import (
     PAGE_SIZE,
+    Batch,
     BatchDispatcher,
     Callback,
     Callbacks,
     MatchPrior,
     resolve_batch_tenants,
 )
+from actorjobs._jobs.dispatch.request import build_request
 from actorjobs._jobs.dispatch.routing import current_effect_scope, current_tenant, require_step
-from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._jobs.options.unique import omit_defaults, payload_digest
+from actorjobs._jobs.options.spec import check_tenant, check_text
+from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id

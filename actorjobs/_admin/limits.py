@@ -8,9 +8,8 @@ from dataclasses import replace
 from actorjobs._admin.audit import OMITTED, AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Rule, check_setting, limit_key
-from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, override_rule
-from actorjobs._jobs.partitions import DYNAMIC, limit_name
+from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule, check_setting, override_rule
+from actorjobs._jobs.partitions import DYNAMIC, limit_key, limit_name
 from actorjobs._store.records import LimitUsage
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._codec import TypeCodec, clip, decode
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Definition, running_context
+from actorjobs._jobs.context import running_context
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import hidden_fields_of, message_codec
 from actorjobs._jobs.options.spec import check_text

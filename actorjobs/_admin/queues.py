@@ -8,7 +8,8 @@ from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._brokers.backlog import list_queues
 from actorjobs._engine.services import Services
-from actorjobs._jobs import check_concurrency, check_queue_name
+from actorjobs._jobs.options.queue import check_concurrency
+from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.text import did_you_mean
 from actorjobs.errors import UnknownQueue

@@ -40,9 +40,8 @@ from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
-from actorjobs._jobs import RunHandle
 from actorjobs._jobs.context import running_context
-from actorjobs._jobs.dispatch.request import run_failed_error
+from actorjobs._jobs.dispatch.request import RunHandle, run_failed_error
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action

@@ -12,8 +12,8 @@ from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.dispatch import DispatchPipeline, prepare_envelope
 from actorjobs._engine.services import Services
-from actorjobs._jobs import RunHandle, Schedule
-from actorjobs._jobs.declare.schedule import schedule_meta
+from actorjobs._jobs.declare.schedule import Schedule, schedule_meta
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.records import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from actorjobs._cli.store_options import get_store_option
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption
 

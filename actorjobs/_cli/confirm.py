@@ -7,12 +7,13 @@ from typing import Any
 
 import typer
 
+from actorjobs._admin.bulk import BulkResult
 from actorjobs._cli.connection import with_client, with_run
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs._cli.selection import Selection
 from actorjobs._model.run import Run, RunState, describe_state
-from actorjobs._runtime import BulkResult, Runtime
 from actorjobs._runtime.redaction import redact_runs
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
 
 ChangeOne = Callable[..., Awaitable[Run | None]]

@@ -13,7 +13,7 @@ import typer
 
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._model.principal import acting_as
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store import Store, open_store, redact_store_url
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support import platform

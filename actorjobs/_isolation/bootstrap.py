@@ -11,7 +11,9 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import Actor, Definition, Queue, get_definition
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.queue import Actor, Queue
 from actorjobs._support import platform
 from actorjobs._support.framework_hooks import first_imports
 from actorjobs.errors import InvalidOption

@@ -14,10 +14,12 @@ from actorjobs import _codec as codec
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
-from actorjobs._jobs import Actor, Batch, Definition, DurableContext, JobContext
-from actorjobs._jobs.context import AttemptBackend, ContextInternals
-from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.context import AttemptBackend, ContextInternals, JobContext
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch, BatchDispatcher
+from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.logs import LogSink
+from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, override_retry

@@ -16,10 +16,9 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import DurableContext
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
-from actorjobs._jobs.durable.context import get_journal
+from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
 from actorjobs._model.streams import Source

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from actorjobs._jobs import Schedule
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Envelope
 from actorjobs.errors import InvalidOption, describe
 

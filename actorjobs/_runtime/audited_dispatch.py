@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from actorjobs._jobs import RunHandle
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Envelope
 from actorjobs._runtime.runtime import Runtime, get_session

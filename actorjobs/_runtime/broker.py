@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from actorjobs._brokers.in_process import InProcessNotifier
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._jobs import check_queue_name
+from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.config import EMBEDDED, Settings

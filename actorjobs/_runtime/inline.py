@@ -20,8 +20,9 @@ from anyio import CapacityLimiter
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
-from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.chunks import ChunkContext, Payloads
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions

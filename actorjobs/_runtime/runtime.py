@@ -31,19 +31,11 @@ from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import check_envelope
 from actorjobs._isolation.child_guard import forbid_runtime_in_child
-from actorjobs._jobs import (
-    Batch,
-    Definition,
-    Dispatchable,
-    JobDefaults,
-    Queue,
-    RunHandle,
-    Schedule,
-    build_request,
-)
-from actorjobs._jobs.dispatch.batch import Callbacks
+from actorjobs._jobs.declare.schedule import Schedule
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch, Callbacks
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
-from actorjobs._jobs.dispatch.request import DispatchMixin
+from actorjobs._jobs.dispatch.request import Dispatchable, DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     close_dispatcher,
@@ -54,6 +46,8 @@ from actorjobs._jobs.dispatch.routing import (
 )
 from actorjobs._jobs.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
+from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import EnvelopeOptions, OnLeaseLoss
 from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry

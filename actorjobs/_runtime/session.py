@@ -37,11 +37,12 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
-from actorjobs._jobs import Actor, Queue, Schedule
 from actorjobs._jobs.context import get_context_from
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.logs import KeepLogs
 from actorjobs._jobs.middleware import Hooks
+from actorjobs._jobs.options.queue import Actor, Queue
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Observation, RunState

@@ -7,7 +7,7 @@ from typing import Any
 
 from actorjobs._engine.dispatch import prepare_envelope
 from actorjobs._isolation.bootstrap import find_isolation_error
-from actorjobs._jobs import Schedule
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.registry import Registry
 from actorjobs.errors import ActorJobsError
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from actorjobs._jobs import Rule
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lease import DEFAULT_LEASE
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState

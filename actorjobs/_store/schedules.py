@@ -15,8 +15,7 @@ from sqlalchemy import Connection, case, delete, func, select
 
 from actorjobs._codec import decode, encode
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._jobs import Schedule
-from actorjobs._jobs.declare.schedule import envelope_for_tick
+from actorjobs._jobs.declare.schedule import Schedule, envelope_for_tick
 from actorjobs._jobs.partitions import limit_key
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Envelope, RunState

@@ -17,9 +17,9 @@ from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Batch, Definition, JobContext
-from actorjobs._jobs.context import ContextInternals
-from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch, BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_journal
 from actorjobs._jobs.durable.journal import JournalOptions, build_redactor, group_by_hidden_fields
 from actorjobs._jobs.log_capture import install_capture

@@ -13,8 +13,8 @@ from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.pool import ActorFactory, Pool
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Queue
 from actorjobs._jobs.options.limits import rule_to_json
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.claims import ClaimDue
 from actorjobs._model.cron import zone_data_version
 from actorjobs._model.run import RunState

@@ -20,7 +20,8 @@ except ModuleNotFoundError as missing:
     raise ImportError("The aiohttp integration requires aiohttp. Install actorjobs[aiohttp].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
-from actorjobs._runtime import Producer, Runtime
+from actorjobs._runtime.external.producer import Producer
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of

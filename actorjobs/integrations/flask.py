@@ -27,13 +27,11 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
-from actorjobs._jobs import running_context
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, running_context
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.inline import LocalBackend
-from actorjobs._runtime.runtime import get_definitions
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.framework_hooks import around_calls, around_steps, around_threads
 from actorjobs.errors import BrokerUnavailable, InvalidOption, StoreUnavailable, describe

@@ -27,7 +27,8 @@ except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
-from actorjobs._runtime import Producer, Runtime
+from actorjobs._runtime.external.producer import Producer
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of

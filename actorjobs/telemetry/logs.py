@@ -12,7 +12,7 @@ from typing import Any, Final, TextIO
 
 from opentelemetry import trace
 
-from actorjobs._jobs import running_context
+from actorjobs._jobs.context import running_context
 from actorjobs._jobs.logs import FIELDS, STANDARD_ATTRIBUTES
 from actorjobs._support.text import escape_unprintable
 

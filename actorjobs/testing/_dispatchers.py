@@ -14,10 +14,10 @@ from types import TracebackType
 from typing import Any, Self
 
 from actorjobs._codec import decode, encode, truncate_error
-from actorjobs._jobs import Definition, RunHandle, build_request, get_definition
-from actorjobs._jobs.definition import definition_adapters
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.definition import Definition, definition_adapters
 from actorjobs._jobs.dispatch.batch import BatchClient
-from actorjobs._jobs.dispatch.request import DispatchMixin
+from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import dispatching_through, with_step_key
 from actorjobs._jobs.durable.journal import next_payload
 from actorjobs._jobs.versions.links import merge_result

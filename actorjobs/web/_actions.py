@@ -9,11 +9,11 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from actorjobs._admin.audit import describe_criteria
+from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.filters import parse_time, resolve_filter
-from actorjobs._admin.runs import MAX_PAGE_SIZE, dispatch_replay
+from actorjobs._admin.runs import MAX_PAGE_SIZE, Runs, dispatch_replay
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
-from actorjobs._runtime import BulkResult, Runs
 from actorjobs._runtime.runtime import get_session, get_store
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 from actorjobs.web._auth.permissions import Permission, User, require

@@ -25,8 +25,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound
 from actorjobs.web._api import endpoints as api

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from actorjobs._runtime import BulkResult, Runtime
-from actorjobs._runtime.runtime import get_store
+from actorjobs._admin.bulk import BulkResult
+from actorjobs._runtime.runtime import Runtime, get_store
 from actorjobs._support.text import plural
 from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import ActorJobsError

@@ -12,8 +12,7 @@ from actorjobs._admin.diagnostics.explain import load_workers
 from actorjobs._admin.runs import UNIQUE_SUFFIX_LENGTH
 from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._model.run import BatchInfo, Run
-from actorjobs._runtime import Runtime
-from actorjobs._runtime.runtime import get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_session, get_store
 from actorjobs._runtime.titles import JobLabels
 from actorjobs._store.records import (
     AttemptStats,

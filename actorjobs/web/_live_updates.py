@@ -8,8 +8,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Final
 
-from actorjobs._runtime import Runtime
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.runtime import Runtime, get_store
 from actorjobs.errors import ActorJobsError
 
 POLL_INTERVAL: Final = 1.0

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from jinja2 import Environment
 
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._live_updates import ChangeFeed

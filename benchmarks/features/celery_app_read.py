@@ -18,8 +18,8 @@ from celery import Celery
 from celery.app.utils import find_app
 from celery.schedules import crontab, maybe_schedule
 
-from actorjobs._jobs import Definition
 from actorjobs._jobs.declare.discovery import find_definitions
+from actorjobs._jobs.definition import Definition
 from actorjobs._model.cron import Cron
 from actorjobs.integrations.celery._fields import Extras
 from actorjobs.integrations.celery._migration.notes import source_location

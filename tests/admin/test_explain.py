@@ -10,7 +10,7 @@ import pytest
 
 from actorjobs._admin.diagnostics.doctor import diagnose
 from actorjobs._admin.diagnostics.explain import MAX_RUNS_AHEAD, RunSnapshot, explain, get_status, load_snapshot
-from actorjobs._jobs import Rule
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.run import Envelope, ErrorInfo, Run, RunState
 from actorjobs._store.records import LimitUsage, QueueInfo, WorkerInfo, WorkerMetadata
 from actorjobs._support.clock import VirtualClock

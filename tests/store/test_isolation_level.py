@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import Connection, NullPool, text
 from sqlalchemy.engine import make_url
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._store import Store
 from actorjobs._store.sql import pooled
 from actorjobs.errors import StoreUnavailable

@@ -18,7 +18,7 @@ from sqlalchemy.exc import DataError, OperationalError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store import Store, open_store, upgrade_sql

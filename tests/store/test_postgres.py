@@ -22,7 +22,7 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
 from actorjobs._store import Store, open_store

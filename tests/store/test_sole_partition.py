@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import delete, select, text, update
 
 import actorjobs as aj
-from actorjobs._jobs import Rule
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import limit_keys, runs
 from actorjobs._support.clock import VirtualClock

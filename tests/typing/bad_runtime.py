@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actorjobs import Schedule
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 
 from .good import WELCOME, BuildReport, Receipt, export, plain, reference, send_welcome
 

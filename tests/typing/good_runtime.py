@@ -17,9 +17,12 @@ from actorjobs import (
     RunState,
     Schedule,
 )
-from actorjobs._jobs import RunHandle, chain
+from actorjobs._admin.bulk import BulkResult
+from actorjobs._admin.diagnostics.explain import Explanation
+from actorjobs._jobs.dispatch.chain import chain
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.run import RunFilter
-from actorjobs._runtime import BulkResult, Explanation, Runtime
+from actorjobs._runtime.runtime import Runtime
 
 from .good import (
     WELCOME,

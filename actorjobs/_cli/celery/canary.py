@@ -25,7 +25,7 @@ from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, serve
 from actorjobs._cli.output import print_error, print_line
 from actorjobs._cli.worker.process import exit_status
 from actorjobs._model.run import RunState
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption

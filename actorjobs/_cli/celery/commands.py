@@ -16,7 +16,7 @@ from actorjobs._cli.app_loader import add_cwd_to_path, get_service_name, import_
 from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.output import print_line
 from actorjobs._cli.scaffold.files import write_new
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED

@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._admin.diagnostics.pending import PendingReport
 from actorjobs._cli.app_loader import load_app
 from actorjobs._cli.connection import AppArgument, JsonOption
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
 from actorjobs._jobs.durable.analysis.lint import IGNORE_COMMENT, lint
-from actorjobs._runtime import PendingReport, Runtime
-from actorjobs._runtime.runtime import get_definitions, open_undeployed
+from actorjobs._runtime.runtime import Runtime, get_definitions, open_undeployed
 from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
 

@@ -20,7 +20,7 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any, load_object
 from actorjobs._cli.connection import AppOption, system_user
 from actorjobs._cli.output import print_line
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import configure_logs

@@ -7,12 +7,13 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._admin.diagnostics.doctor import Finding
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import cell, console, print_json
 from actorjobs._cli.schema_check import ADVICE, find_outdated
 from actorjobs._model.principal import acting_as
-from actorjobs._runtime import Finding, Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
 

@@ -10,8 +10,8 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption
 from actorjobs._cli.output import cell, console, print_json
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.broker import OpenTopology
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption

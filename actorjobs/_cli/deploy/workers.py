@@ -9,8 +9,7 @@ import typer
 from actorjobs._admin.diagnostics.explain import load_workers
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_list
-from actorjobs._runtime import Runtime
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.runtime import Runtime, get_store
 from actorjobs._store.records import WorkerInfo, WorkerMetadata
 
 app = typer.Typer(help="List the workers.", no_args_is_help=True)

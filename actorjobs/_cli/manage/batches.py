@@ -11,8 +11,8 @@ from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.manage.runs import BY, Reason
 from actorjobs._cli.output import print_json, print_list, print_table
 from actorjobs._model.run import BatchInfo, Run, RunState
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import redact_runs
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.workflows.batches import callback_batch_ids
 
 app = typer.Typer(help="List, show, seal, cancel and retry batches.", no_args_is_help=True)

@@ -18,12 +18,12 @@ from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs._cli.stdout import OutputFailed
-from actorjobs._jobs import RunHandle
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope, Run, RunState
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import plural
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed

@@ -11,7 +11,7 @@ import typer
 from actorjobs._admin.privacy import WAIT_SECONDS, PersonalData
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 
 app = typer.Typer(help="Find, export and erase a data subject's personal data (GDPR).", no_args_is_help=True)
 

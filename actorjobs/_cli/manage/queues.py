@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_error, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
-from actorjobs._runtime import Runs
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption

@@ -16,12 +16,14 @@ from actorjobs._admin.diagnostics.explain import (
     AWAITING_RUN,
     CANCELING,
     SLEEPING,
+    Explanation,
     find_resumptions,
     first_line,
     format_resumptions,
 )
 from actorjobs._admin.filters import parse_time
 from actorjobs._admin.messages import DEFAULT_EXPIRY
+from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client, with_run
 from actorjobs._cli.manage.tail import tail
@@ -31,9 +33,8 @@ from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MessageRecord, RunKey, StepKind, StepRecord, StepState
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
-from actorjobs._runtime import Explanation, Runs, Runtime
 from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry, redact_runs
-from actorjobs._runtime.runtime import get_definitions, get_store
+from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 

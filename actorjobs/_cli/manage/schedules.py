@@ -12,8 +12,8 @@ from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._model.cron import Cron, load_zone
-from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.records import ScheduleInfo
 
 app = typer.Typer(help="List, run, pause, resume and delete schedules.", no_args_is_help=True)

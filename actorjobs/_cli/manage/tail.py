@@ -15,12 +15,13 @@ import typer
 
 from actorjobs._admin.diagnostics.explain import find_resumptions
 from actorjobs._admin.filters import parse_time
+from actorjobs._admin.tail import Change
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, require_store
 from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.output import cell, print_error, print_json
 from actorjobs._cli.selection import Job, Queue, Tenant
-from actorjobs._runtime import Change, Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs.errors import RunNotFound

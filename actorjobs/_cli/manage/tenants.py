@@ -8,18 +8,18 @@ from typing import Annotated
 import typer
 
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_rate, print_limits
 from actorjobs._cli.manage.runs import BY
 from actorjobs._cli.output import print_error, print_json, print_line
 from actorjobs._cli.selection import Selection
-from actorjobs._jobs import limit_key
 from actorjobs._jobs.options.spec import check_tenant
+from actorjobs._jobs.partitions import limit_key
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
-from actorjobs._runtime import Runs, Runtime
-from actorjobs._runtime.runtime import get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_session, get_store
 from actorjobs._store.records import LimitUsage
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption

@@ -36,13 +36,15 @@ from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.process_state import restore_environment
 from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
-from actorjobs._jobs import Actor, Definition, DurableContext, JobContext, get_definition
 from actorjobs._jobs.chunks import ChunkContext, Payloads
-from actorjobs._jobs.context import ContextInternals, Signal
-from actorjobs._jobs.durable.context import attach_journal
+from actorjobs._jobs.context import ContextInternals, JobContext, Signal
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
+from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error

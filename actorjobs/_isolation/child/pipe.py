@@ -14,8 +14,7 @@ from typing import Any, Final
 
 from actorjobs._isolation import request_handler
 from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
-from actorjobs._jobs import Batch
-from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks, MatchPrior
+from actorjobs._jobs.dispatch.batch import Batch, BatchClient, Callbacks, MatchPrior
 from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState

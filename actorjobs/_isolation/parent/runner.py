@@ -12,8 +12,8 @@ from actorjobs._engine.invoke import build_result, with_middleware
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.parent.pool import ProcessPool
-from actorjobs._jobs import Definition
 from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import bind_handler
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error

@@ -17,8 +17,7 @@ from actorjobs._brokers.job_message import OPTIONS_HEADER, JobMessage
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
-from actorjobs._jobs import Definition, Queue
-from actorjobs._jobs.definition import normalize_empty_payload
+from actorjobs._jobs.definition import Definition, normalize_empty_payload
 from actorjobs._jobs.dispatch.routing import (
     ExternalPublisher,
     external_publisher,
@@ -28,6 +27,7 @@ from actorjobs._jobs.dispatch.routing import (
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchNext
 from actorjobs._jobs.options.defaults import apply_defaults
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate

@@ -8,8 +8,9 @@ from contextlib import suppress
 from sqlalchemy import Connection, func, select
 
 from actorjobs._codec import decode
-from actorjobs._jobs import Definition, Queue
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.history import JobHistory, find_changes, map_original_keys
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.versions.parameters import StoredArguments
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes

@@ -13,7 +13,7 @@ from celery import Celery
 from kombu import Connection
 
 from actorjobs._model.run import Accepted, Envelope
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._plan import MessageRuns, plan_message
 from actorjobs.integrations.celery._transport import consumer

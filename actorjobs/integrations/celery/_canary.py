@@ -18,12 +18,12 @@ from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
-from actorjobs._jobs import Definition, JobContext
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.declare.discovery import find_definitions
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.middleware import CallNext
 from actorjobs._model.run import Observation, Run, RunState
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import BrokerUnavailable, Cancel, InvalidOption, PayloadInvalid, ProcessDied, RunStateConflict
 from actorjobs.integrations.celery._bridge import accept_message

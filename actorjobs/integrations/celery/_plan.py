@@ -11,12 +11,12 @@ from typing import Any, Final, cast
 from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
 
-from actorjobs._jobs import ArgsDispatchable, Definition, Dispatchable
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
-from actorjobs._runtime import Runtime
-from actorjobs._runtime.runtime import get_definitions
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
 from actorjobs.integrations.celery._fields import merge_extras

@@ -16,7 +16,7 @@ from django.core import mail
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.signals import connection_created
 
-from actorjobs._jobs import running_context
+from actorjobs._jobs.context import running_context
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs.errors import Cancel, InvalidOption
 from actorjobs.integrations.django._schema import database

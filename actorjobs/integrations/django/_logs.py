@@ -9,7 +9,7 @@ from functools import partial
 
 from django.utils.log import RequireDebugTrue
 
-from actorjobs._jobs import running_context
+from actorjobs._jobs.context import running_context
 from actorjobs.telemetry.logs import find_handlers, is_console
 
 TASK_LOGGERS = ("django.tasks", "django_tasks")

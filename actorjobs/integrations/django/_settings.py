@@ -12,7 +12,7 @@ from django.conf import settings
 
 from actorjobs._jobs.declare.discovery import find_definitions
 from actorjobs._jobs.registry import with_submodules
-from actorjobs._runtime import Runtime
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import did_you_mean
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._discovery import discover_modules

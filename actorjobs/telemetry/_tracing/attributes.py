@@ -13,7 +13,8 @@ from opentelemetry.trace import Span, StatusCode
 
 from actorjobs import _codec as codec
 from actorjobs._codec.redaction import Redactor
-from actorjobs._jobs import DEFAULT_PRIORITY, Definition
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.spec import DEFAULT_PRIORITY
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Envelope, ErrorInfo
 from actorjobs.telemetry import _conventions as names

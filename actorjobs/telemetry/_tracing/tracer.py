@@ -20,7 +20,8 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanContext, SpanKind, StatusCode
 
 from actorjobs import _codec as codec
-from actorjobs._jobs import Definition, running_context
+from actorjobs._jobs.context import running_context
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim, Settlement

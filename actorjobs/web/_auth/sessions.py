@@ -15,8 +15,7 @@ from typing import Final
 from starlette.requests import Request
 
 from actorjobs._model.principal import Via, acting_as
-from actorjobs._runtime import Runtime
-from actorjobs._runtime.runtime import get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_session, get_store
 from actorjobs._store.admin.audit import truncate_name
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import Tokens, User, token_mac

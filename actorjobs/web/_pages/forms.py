@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 import orjson
 
 from actorjobs import _codec as codec
-from actorjobs._jobs import Definition
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import PayloadInvalid
 from actorjobs.web._http import form_value

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, TERMINAL, WAITING, Decision
 from actorjobs._model.run import Accepted, After, Outcome, Run, RunState, Transition

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._jobs import job
+from actorjobs._jobs.declare.function import job
 from actorjobs._model.run import After, ErrorInfo, HistoryEntry, Outcome, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import RunCounts

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, cast
 
 import pytest
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, ErrorInfo, Outcome, RunFilter, RunState
 from actorjobs._store import Store

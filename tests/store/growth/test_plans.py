@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, text
 
-from actorjobs._jobs import Unique
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._store.schema.tables import dependencies

@@ -8,7 +8,8 @@ from typing import Any
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._jobs import Partitions, get_definition
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
 from actorjobs._store.limits.upcast_keys import UpcastKeys

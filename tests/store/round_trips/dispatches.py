@@ -10,8 +10,8 @@ from typing import Any
 from sqlalchemy import create_engine, update
 
 import actorjobs as aj
-from actorjobs._jobs import Unique
 from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import Accepted, Envelope, Outcome, new_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from actorjobs._jobs import Unique
 from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import Entry, RunKey, Wait
 from actorjobs._model.lifecycle import Suspension

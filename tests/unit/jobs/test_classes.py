@@ -16,9 +16,14 @@ import pytest
 from pydantic import BaseModel, RootModel
 from typing_extensions import TypeAliasType
 
-from actorjobs._jobs import Chunk, Job, JobContext, JobOptions, JobRef, find_definitions, get_definition, job
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.declare.classes import Job
+from actorjobs._jobs.declare.discovery import find_definitions, get_definition
+from actorjobs._jobs.declare.function import job
+from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import Dispatchable
-from actorjobs._jobs.options.spec import JOB_CHECKS
+from actorjobs._jobs.options.chunk import Chunk
+from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -296,7 +301,7 @@ def test_constructor_annotation_resolves_in_its_defining_module() -> None:
 from __future__ import annotations
 import enum
 from typing import Generic, TypeVar
-from actorjobs._jobs import Job
+from actorjobs._jobs.declare.classes import Job
 P, R = TypeVar("P"), TypeVar("R")
 class OnlyHere(enum.Enum):
     A = "a"

@@ -14,8 +14,9 @@ import pytest
 from pydantic import BaseModel
 
 from actorjobs import DurableContext
-from actorjobs._jobs import Job, JobContext, current_context, job, running_context
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
+from actorjobs._jobs.declare.classes import Job
+from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._model.run import Accepted, CancelReason, Envelope
 from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, InvalidOption, PayloadInvalid

@@ -15,9 +15,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, cast
 import pytest
 from pydantic import BaseModel, Field, PlainSerializer, RootModel, SecretStr
 
-from actorjobs import _jobs as jobs
 from actorjobs._codec import encode
-from actorjobs._jobs import ArgsJob, Definition, JobContext, PayloadJob, get_definition, job
+from actorjobs._jobs import context
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
+from actorjobs._jobs.definition import Definition
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -121,7 +124,7 @@ async def test_job_can_be_called_directly() -> None:
 
 
 def test_defining_imports_and_registers_nothing() -> None:
-    assert jobs.get_definition(send_welcome) is send_welcome._definition
+    assert get_definition(send_welcome) is send_welcome._definition
     assert isinstance(send_welcome, PayloadJob)
     assert isinstance(export, ArgsJob)
 
@@ -313,7 +316,7 @@ def test_app_type_may_be_imported_for_type_checking_only() -> None:
     async def handler(payload: Welcome, ctx: JobContext[Elsewhere]) -> None: ...
 
     @job("a:c")
-    async def plain(ctx: jobs.JobContext[Elsewhere], x: int) -> None: ...
+    async def plain(ctx: context.JobContext[Elsewhere], x: int) -> None: ...
 
     assert handler._definition.payload.fields == ("email", "title")
     assert plain._definition.payload.fields == ("x",)

@@ -10,8 +10,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs._jobs import Partitions, Rule, get_definition, limit_key, parse_limit_keys
-from actorjobs._jobs.options.limits import Limit
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.options.limits import Limit, Rule
+from actorjobs._jobs.partitions import Partitions, limit_key, parse_limit_keys
 from actorjobs._jobs.registry import Registry
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs.errors import InvalidOption

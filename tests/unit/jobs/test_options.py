@@ -9,15 +9,9 @@ from typing import Any
 
 import pytest
 
-from actorjobs._jobs import (
-    EnvelopeOptions,
-    Process,
-    Queue,
-    check_concurrency,
-    check_job_name,
-    check_options,
-    check_queue_name,
-)
+from actorjobs._jobs.options.isolation import Process
+from actorjobs._jobs.options.queue import Queue, check_concurrency
+from actorjobs._jobs.options.spec import EnvelopeOptions, check_job_name, check_options, check_queue_name
 from actorjobs._model.retry import Retry
 from actorjobs.errors import InvalidOption
 

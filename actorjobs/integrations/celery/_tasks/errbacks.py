@@ -7,7 +7,7 @@ from typing import Any
 
 from celery.app.task import Context
 
-from actorjobs._jobs import JobContext
+from actorjobs._jobs.context import JobContext
 from actorjobs._model.run import ErrorInfo, describe_state
 from actorjobs.errors import ContextMissing
 from actorjobs.integrations.celery._tasks.backend import prepare_backend

@@ -22,8 +22,8 @@ from celery.utils.saferepr import saferepr
 from kombu.pools import producers
 from kombu.utils.json import dumps, object_hook
 
-from actorjobs._jobs import Definition, JobContext
-from actorjobs._jobs.context import current_context
+from actorjobs._jobs.context import JobContext, current_context
+from actorjobs._jobs.definition import Definition
 from actorjobs._support import platform
 from actorjobs.errors import Cancel, Fail, Snooze
 from actorjobs.integrations.celery._tasks.backend import prepare_backend

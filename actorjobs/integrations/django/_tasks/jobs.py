@@ -17,9 +17,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from actorjobs._jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
+from actorjobs._jobs.context import current_context
 from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.declare.function import job
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.limits import check_limits
+from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason
 from actorjobs.errors import (

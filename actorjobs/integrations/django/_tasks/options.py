@@ -10,9 +10,8 @@ from typing import Any, Final, TypeVar
 import django
 from typing_extensions import Unpack
 
-from actorjobs._jobs import JobOptions
 from actorjobs._jobs.definition import prefix_errors
-from actorjobs._jobs.options.spec import JOB_CHECKS, check_options
+from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions, check_options
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._tasks.arguments import check_names
 

@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._jobs import Partitions, Rule, get_definition
+from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
 from actorjobs._store import Store

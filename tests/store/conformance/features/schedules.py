@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._jobs import Schedule
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Run, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import ScheduleInfo, TickResult
