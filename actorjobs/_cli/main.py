@@ -6,7 +6,6 @@ the line is a JSON object.
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import sys
@@ -38,13 +37,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         from actorjobs._cli.app import app
 
-        if arguments is None:
-            # The CLI owns the process, so skip garbage collection of these modules at exit.
-            gc.freeze()
+        owns_process = arguments is None
+        if owns_process:
             platform.configure_output()
         with checked_stdout():
             # In standalone mode, Typer prints its own errors and exits. Otherwise, it returns the exit status.
-            status = app(args=args, prog_name="actorjobs", standalone_mode=not as_json)
+            status = app(
+                args=args, prog_name="actorjobs", standalone_mode=not as_json, obj={"owns_process": owns_process}
+            )
     except OutputFailed as error:
         _exit_without_output(error.cause, as_json)
     except (InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule) as error:

@@ -35,7 +35,7 @@ COPY_INTERVAL: Final = 0.05
 _STDIN: Final = 0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
-app = typer.Typer(help="Run one task from another task queue as a canary.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 
 @app.command("celery")

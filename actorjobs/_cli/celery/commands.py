@@ -24,9 +24,9 @@ from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import configure_logs
 from actorjobs.telemetry.setup import configure
 
-bridge_app = typer.Typer(help="Convert messages from another task queue into runs.", no_args_is_help=True)
+bridge_app = typer.Typer(no_args_is_help=True)
 
-migrate_app = typer.Typer(help="Generate jobs from the tasks of another task queue.", no_args_is_help=True)
+migrate_app = typer.Typer(no_args_is_help=True)
 
 
 @bridge_app.command("celery")

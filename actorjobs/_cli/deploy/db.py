@@ -15,7 +15,7 @@ from actorjobs._cli.store_options import get_store_option
 from actorjobs._store import NEEDED_VERSION, Store, redact_store_url, upgrade_sql
 from actorjobs.config import Settings, load_settings
 
-app = typer.Typer(help="Upgrade and check the database schema.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 T = TypeVar("T")
 

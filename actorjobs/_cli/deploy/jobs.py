@@ -12,7 +12,7 @@ from actorjobs._cli.output import print_list
 from actorjobs._jobs.definition import Definition
 from actorjobs._runtime.runtime import get_definitions
 
-app = typer.Typer(help="List the jobs of the application.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 
 @app.command("list")

@@ -16,10 +16,7 @@ from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(
-    help="Manage the exchanges, queues and bindings on the RabbitMQ broker at ACTORJOBS_BROKER_URL.",
-    no_args_is_help=True,
-)
+app = typer.Typer(no_args_is_help=True)
 
 QueuesOption = Annotated[
     list[str] | None, typer.Option("-Q", "--queue", help="The queues to include. Default: all declared queues.")

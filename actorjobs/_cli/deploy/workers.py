@@ -12,7 +12,7 @@ from actorjobs._cli.output import print_list
 from actorjobs._runtime.runtime import Runtime, get_store
 from actorjobs._store.records import WorkerInfo, WorkerMetadata
 
-app = typer.Typer(help="List the workers.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 
 @app.command("list")

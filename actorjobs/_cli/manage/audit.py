@@ -15,7 +15,7 @@ from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.records import AuditEntry
 from actorjobs._support.text import plural
 
-app = typer.Typer(help="List, export and purge the audit log.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Since = Annotated[
     str | None, typer.Option(help="Only entries since this time or age: 2h, 7d, 2026-01-31 or 2026-01-31T12:00Z.")

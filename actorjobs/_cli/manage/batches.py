@@ -15,7 +15,7 @@ from actorjobs._runtime.redaction import redact_runs
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.workflows.batches import callback_batch_ids
 
-app = typer.Typer(help="List, show, seal, cancel and retry batches.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 BatchId = Annotated[str, typer.Argument(metavar="BATCH", help="The batch ID.")]
 

@@ -16,7 +16,7 @@ from actorjobs._cli.selection import Selection
 from actorjobs._store.records import ErrorGroup
 from actorjobs._support.text import plural
 
-app = typer.Typer(help="List errors by cause and replay their dead letters.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Group = Annotated[str, typer.Argument(metavar="GROUP", help="The error group ID, from `errors list`.")]
 

@@ -11,7 +11,7 @@ from actorjobs._cli.output import print_json, print_line
 from actorjobs._codec.encryption import Keys
 from actorjobs._support.text import plural
 
-app = typer.Typer(help="Generate and rotate the keys that encrypt payloads, results and errors.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 
 @app.command()

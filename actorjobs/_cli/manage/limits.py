@@ -13,7 +13,7 @@ from actorjobs._cli.output import print_line, print_list
 from actorjobs._store.records import LimitUsage
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="List and change limits.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 _RATE = re.compile(r"(\d+)/(?:(\d+(?:\.\d+)?)|([smhd]))")
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}

@@ -13,7 +13,7 @@ from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._runtime.runtime import Runtime
 
-app = typer.Typer(help="Find, export and erase a data subject's personal data (GDPR).", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 MAX_SHOWN = 50
 

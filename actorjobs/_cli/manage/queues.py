@@ -17,7 +17,7 @@ from actorjobs._store.records import QueueInfo
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="List, pause, resume, scale and purge queues.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The name of the queue.")]
 

@@ -38,7 +38,7 @@ from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="List, show and change runs.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 app.command()(tail)
 
 RunId = Annotated[str, typer.Argument(metavar="RUN", help="The full or short run ID.")]

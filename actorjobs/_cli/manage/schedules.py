@@ -16,7 +16,7 @@ from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.records import ScheduleInfo
 
-app = typer.Typer(help="List, run, pause, resume and delete schedules.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The name of the schedule.")]
 

@@ -24,7 +24,7 @@ from actorjobs._store.records import LimitUsage
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="Pause, limit, cancel, export and purge the runs of one tenant.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TENANT", help="The name of the tenant.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the affected runs without changing anything.")]

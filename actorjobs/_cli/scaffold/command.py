@@ -18,7 +18,7 @@ from actorjobs._model.cron import Cron
 from actorjobs._support.text import one_line
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="Scaffold a new job.", no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[
     str, typer.Argument(metavar="NAME", help="The job name, such as reports:generate or SendWelcomeEmail.")
