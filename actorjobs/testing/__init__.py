@@ -3,8 +3,21 @@
 The pytest fixtures `recorded_jobs` and `job_harness` are in `actorjobs.testing.plugin`.
 """
 
-from actorjobs.testing._context import FakeContext, FakeFields, fake_context
-from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, OnError, RecordingDispatcher
+from typing import TYPE_CHECKING
+
+from actorjobs._support.imports import export_lazily
+
+if TYPE_CHECKING:
+    from actorjobs.testing._context import FakeContext, FakeFields, fake_context
+    from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, OnError, RecordingDispatcher
+else:  # pytest imports this package in every session, to load the plugin.
+    __getattr__, __dir__ = export_lazily(
+        __name__,
+        {
+            "_context": "FakeContext FakeFields fake_context",
+            "_dispatchers": "Dispatched InlineDispatcher OnError RecordingDispatcher",
+        },
+    )
 
 __all__ = [
     "Dispatched",
