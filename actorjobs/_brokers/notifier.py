@@ -19,6 +19,7 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol
 
+from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import Claim, NextAttempt
 from actorjobs._store import Store
@@ -78,28 +79,6 @@ class BrokerInfo:
     rejected_queue: str
     rejected: int
     policies: Mapping[str, str]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BrokerDepth:
-    """The numbers of ready messages and of consumers in one of the broker's queues."""
-
-    messages: int
-    consumers: int
-
-    def count_unrecorded(self, *, ready: int, running: int) -> int:
-        """Estimate how many of the messages are published jobs without a run.
-
-        Args:
-            ready: The number of due runs in the store.
-            running: The number of running runs in the store.
-
-        Returns:
-            The number of messages that those runs do not account for. It includes stale
-            notifications, such as those of canceled runs.
-        """
-        # Without consumers, the messages of the running runs have been requeued.
-        return max(self.messages - ready - (0 if self.consumers else running), 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

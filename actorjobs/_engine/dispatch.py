@@ -14,7 +14,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
 from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, check_payload_size, validate_envelope
-from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
+from actorjobs._jobs.middleware import DispatchMiddleware, wrap_in_middleware
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import Accepted, Envelope, has_exclusive_key, new_traceparent, with_inherited_trace
@@ -286,20 +286,6 @@ def annotate_uncertain_dispatch(error: StoreUnavailable) -> StoreUnavailable:
     annotated = type(error)(f"{str(error).removesuffix('.')}. {advice}")
     annotated.may_have_committed = error.may_have_committed
     return annotated
-
-
-def wrap_in_middleware(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
-    """Wrap `accept` in the middleware, with the first middleware outermost."""
-    for layer in reversed(middleware):
-        accept = _bind_middleware(layer, accept)
-    return accept
-
-
-def _bind_middleware(middleware: DispatchMiddleware, call_next: DispatchNext) -> DispatchNext:
-    async def accept(envelope: Envelope) -> Accepted:
-        return await middleware(envelope, call_next)
-
-    return accept
 
 
 class _MiddlewareBarrier:

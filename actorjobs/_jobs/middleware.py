@@ -76,3 +76,17 @@ def _accepts_two_arguments(value: Any) -> bool:
     except (TypeError, ValueError):
         return False
     return True
+
+
+def wrap_in_middleware(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
+    """Wrap `accept` in the middleware, with the first middleware outermost."""
+    for layer in reversed(middleware):
+        accept = _bind_middleware(layer, accept)
+    return accept
+
+
+def _bind_middleware(middleware: DispatchMiddleware, call_next: DispatchNext) -> DispatchNext:
+    async def accept(envelope: Envelope) -> Accepted:
+        return await middleware(envelope, call_next)
+
+    return accept

@@ -733,6 +733,10 @@ _random_bits = _random.getrandbits
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
+NIL_ID = "00000000-0000-0000-0000-000000000000"
+"""The nil UUID, which sorts before all IDs and is never the ID of a run."""
+
+
 def is_run_id(text: str) -> bool:
     """Return `True` if the text has the format of a run ID."""
     return _ID.fullmatch(text) is not None

@@ -1,4 +1,8 @@
-"""Create the configured notifier, importing the RabbitMQ driver only when needed."""
+"""Create the configured notifier or publisher.
+
+The RabbitMQ driver is optional, and a producer does not need the store, so both are
+imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +11,7 @@ from random import Random
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from actorjobs._brokers.in_process import InProcessNotifier
-from actorjobs._brokers.notifier import Notifier
 from actorjobs._jobs.options.spec import check_queue_name
-from actorjobs._store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import InvalidOption
@@ -18,7 +19,9 @@ from actorjobs.telemetry import _conventions as conventions
 from actorjobs.telemetry._conventions import Destination
 
 if TYPE_CHECKING:
+    from actorjobs._brokers.notifier import Notifier
     from actorjobs._brokers.rabbitmq import Difference, JobPublisher
+    from actorjobs._store import Store
 
 MISSING_DRIVER = "The RabbitMQ driver is not installed. Install actorjobs[rabbitmq]."
 UNSUPPORTED_BROKER = (
@@ -117,10 +120,15 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         InvalidOption: The broker URL is invalid, or the driver is not installed.
     """
     if settings.broker_url == EMBEDDED:
+        from actorjobs._brokers.in_process import InProcessNotifier
+        from actorjobs._brokers.notifier import Notifier
+
         notifier_type = InProcessNotifier if clock.is_virtual else Notifier
         return notifier_type(store=store, clock=clock, random=random)
     rabbitmq = _import_rabbitmq(settings)
-    notifier: Notifier = rabbitmq.RabbitNotifier(
+    from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
+
+    return RabbitNotifier(
         url=rabbitmq.parse_broker_url(settings.broker_url),
         namespace=settings.namespace,
         store=store,
@@ -129,7 +137,6 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         declare_missing=settings.broker_declare,
         on_mismatch=settings.broker_on_mismatch,
     )
-    return notifier
 
 
 def new_job_publisher(settings: Settings) -> JobPublisher:

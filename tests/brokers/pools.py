@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import RabbitNotifier
+from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 
 
 @dataclass

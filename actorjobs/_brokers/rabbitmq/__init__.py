@@ -3,7 +3,6 @@
 from actorjobs._brokers.rabbitmq.confirms import JobPublisher
 from actorjobs._brokers.rabbitmq.connection import connect_first
 from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, describe_resource
-from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl, parse_broker_url
 
@@ -12,7 +11,6 @@ __all__ = [
     "Declarer",
     "Difference",
     "JobPublisher",
-    "RabbitNotifier",
     "Topology",
     "connect_first",
     "describe_resource",

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from anyio import CancelScope
 
 from actorjobs._brokers.job_message import JobMessage, needs_database
-from actorjobs._engine.dispatch import wrap_in_middleware
 from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
@@ -23,13 +22,13 @@ from actorjobs._jobs.dispatch.routing import (
     open_dispatcher,
     with_step_key,
 )
+from actorjobs._jobs.dispatch.stored_fields import to_stored_fields
 from actorjobs._jobs.envelope_validation import validate_envelope
-from actorjobs._jobs.middleware import DispatchMiddleware
+from actorjobs._jobs.middleware import DispatchMiddleware, wrap_in_middleware
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.arguments import check_list
 from actorjobs._runtime.broker import get_destination, new_job_publisher
-from actorjobs._store.sql.new_rows import envelope_to_row
 from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.config import load_settings
@@ -248,7 +247,7 @@ class Producer(DispatchMixin, Dispatcher):
                 "Call dispatch_sync from a thread that has no running event loop."
             )
         # Raise now what would otherwise make the worker reject the message.
-        envelope_to_row(validate_envelope(envelope, None))
+        to_stored_fields(validate_envelope(envelope, None))
         with session.tracer.trace_dispatch([envelope]) as [traced]:
             await session.publisher.publish(traced.queue, JobMessage.from_envelope(traced, now=datetime.now(UTC)))
         return Accepted(run_id=envelope.id, existing=False)

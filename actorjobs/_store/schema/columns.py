@@ -37,6 +37,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import operators
 from sqlalchemy.types import BINARY, NullType, TypeDecorator, TypeEngine
 
+from actorjobs._jobs.dispatch.stored_fields import TRACEPARENT
 from actorjobs._model.run import is_run_id
 
 Values: TypeAlias = Mapping[Any, Any]
@@ -48,9 +49,6 @@ MICROSECOND = timedelta(microseconds=1)
 # values can only come from writes that bypass the store.
 EARLIEST = datetime(1000, 1, 1, tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
-
-NIL_ID = "00000000-0000-0000-0000-000000000000"
-"""The nil UUID, which sorts before all IDs and is never the ID of a run."""
 
 
 def to_micros(at: datetime, epoch: datetime = EPOCH) -> int:
@@ -336,7 +334,7 @@ class Traceparent(HexBytes):
 
     cache_ok = True
     size = 26
-    pattern = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+    pattern = TRACEPARENT
 
     @staticmethod
     def read(value: Any) -> str:

@@ -29,8 +29,8 @@ from sqlalchemy import (
     text,
 )
 
+from actorjobs._model.run import NIL_ID
 from actorjobs._store.schema.columns import (
-    NIL_ID,
     Flag,
     JsonText,
     LongText,

@@ -10,6 +10,7 @@ import orjson
 from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 
 from actorjobs._codec.encryption import ENCRYPTED
+from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import RunFilter, RunState, is_short_id
 from actorjobs._store.context import StoreContext
@@ -17,7 +18,6 @@ from actorjobs._store.schema.columns import has_short_id, id_ends_with
 from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.new_rows import unstorable
 
 
 def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bool]:

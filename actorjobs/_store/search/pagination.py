@@ -17,6 +17,7 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, Connection, Select, and_, false, func, select, true, union_all
 
+from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
 from actorjobs._store.context import StoreContext
@@ -36,7 +37,6 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import build_condition
-from actorjobs._store.sql.new_rows import unstorable
 from actorjobs.errors import InvalidOption, ValueRejected
 
 FIRST_WINDOW = 10_000

@@ -1,30 +1,26 @@
-"""Conversion of envelopes to rows of the runs table.
-
-A field of `Envelope` is stored if the table has a column of that name.
-"""
+"""Conversion of envelopes to rows of the runs table."""
 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import count
-from operator import gt, itemgetter
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 import orjson
 from sqlalchemy import Double, TextClause, bindparam, text
 
-from actorjobs._codec import LIMITS, decode, encode
+from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
+from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partitions import parse_order_key
-from actorjobs._model.run import Envelope, ReceivedEnvelope, is_run_id, to_stored_rule
-from actorjobs._store.schema.columns import EPOCH, NIL_ID, JsonText, LongText, ShortText, Traceparent, UtcDateTime
+from actorjobs._model.run import Envelope, ReceivedEnvelope, to_stored_rule
+from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError
 
 NewRun: TypeAlias = tuple[Envelope, dict[str, Any]]
 """An envelope and its row, as built by `envelope_to_row`."""
@@ -35,23 +31,8 @@ NewRows: TypeAlias = Sequence[dict[str, Any] | ActorJobsError]
 LARGE_INSERT_SIZE = 1000
 """The number of rows at which an insert is slow enough to delay other work."""
 
-_ENVELOPE_COLUMNS = tuple(
-    str(column.name) for column in runs.c if column.name in Envelope.model_fields.keys() - {"attempt"}
-)
-_JSON_COLUMNS = tuple(
-    name for name in _ENVELOPE_COLUMNS if isinstance(runs.c[name].type, JsonText) and name != "payload"
-)
-_TEXT_COLUMNS = tuple(
-    name
-    for name in _ENVELOPE_COLUMNS
-    if isinstance(runs.c[name].type, ShortText | LongText) and name not in ("payload", *_JSON_COLUMNS)
-)
-_MAX_LENGTHS = tuple(getattr(runs.c[name].type, "length", None) or math.inf for name in _TEXT_COLUMNS)
-_get_values = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_ENVELOPE_COLUMNS))
-_get_texts = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_TEXT_COLUMNS))
-
 COLUMNS = (
-    *_ENVELOPE_COLUMNS,
+    *STORED_FIELDS,
     "fingerprint",
     "uniqueness_config",
     "unique_digest",
@@ -74,12 +55,6 @@ _TIMING_TYPES: Mapping[str, Any] = {
 }
 
 _insert_seq = count()
-
-_MAX_INTEGER = 2**31 - 1
-_MAX_SECONDS = 100 * 365 * 86400.0
-
-unstorable = re.compile("[\x00\ud800-\udfff]").search
-"""Search for characters that some databases reject: NUL and lone surrogates."""
 
 
 def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
@@ -107,36 +82,10 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
         InvalidOption: The envelope has a value that a supported database would reject.
             Checking here keeps it from failing the whole group commit.
     """
-    fields = vars(envelope)
-    row = dict(zip(_ENVELOPE_COLUMNS, _get_values(fields), strict=False))
-    texts = [value or "" for value in _get_texts(fields)]
-    joined = "".join(texts)
-    if "\0" in joined or not joined.isascii() or any(map(gt, map(len, texts), _MAX_LENGTHS)):
-        _check_texts(texts)
-    if not is_run_id(envelope.id) or envelope.id == NIL_ID:
-        raise InvalidOption("An envelope's id must be a lowercase UUID other than nil. Omit it to have one generated.")
-    for name in ("parent", "replay_of"):
-        if fields[name] is not None and not is_run_id(fields[name]):
-            raise InvalidOption(f"An envelope's {name} must be a run ID, which is a lowercase UUID.")
-    if envelope.traceparent is not None and not Traceparent.pattern.fullmatch(envelope.traceparent):
-        raise InvalidOption("traceparent is not a valid W3C trace context. Omit it to generate a new trace.")
-    if envelope.priority not in range(10):
-        raise InvalidOption(f"priority must be between 0 and 9, got {envelope.priority}.")
-    if not 0 <= envelope.version <= _MAX_INTEGER or not 0 <= envelope.max_attempts <= _MAX_INTEGER:
-        raise InvalidOption(f"version and max_attempts must be between 0 and {_MAX_INTEGER}.")
-    for name in ("delay", "timeout", "expires_in", "key_expires_in", "retention"):
-        seconds = fields[name]
-        if seconds is not None and not 0 <= seconds <= _MAX_SECONDS:
-            raise InvalidOption(f"{name} must be a number of seconds between 0 and 100 years.")
-    if envelope.delay and envelope.expires_in is not None and envelope.delay >= envelope.expires_in:
-        raise InvalidOption("The run would expire before its delay has elapsed. Increase expires_in.")
-    for name in _JSON_COLUMNS:
-        row[name] = encode(row[name], what=name, limit=LIMITS.payload) if row[name] else None
-    # The dispatch has already validated the payload, but middleware may have changed it in place.
-    row["payload"] = encode(envelope.payload)
+    row = to_stored_fields(envelope)
     row["tenant"] = envelope.tenant or ""
     row["deduplication_key"] = envelope.deduplication_key or envelope.idempotency_key
-    is_compared = envelope.idempotency_key is not None or "body_digest" in fields
+    is_compared = envelope.idempotency_key is not None or "body_digest" in vars(envelope)
     row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
     row["uniqueness_config"] = row["unique_digest"] = None
     unique = envelope.unique
@@ -149,14 +98,6 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     row["order_key"] = parse_order_key(envelope.partition_key)
     row["order_rank"] = None if row["order_key"] is None else OrderRank.WAITING.value
     return row
-
-
-def _check_texts(texts: Sequence[str]) -> None:
-    for name, value, max_length in zip(_TEXT_COLUMNS, texts, _MAX_LENGTHS, strict=True):
-        if len(value) > max_length:
-            raise InvalidOption(f"{name} must be at most {max_length} characters long, got {len(value)}.")
-        if unstorable(value):
-            raise InvalidOption(f"{name} contains a NUL character or a lone surrogate, which cannot be stored.")
 
 
 def fingerprint(envelope: Envelope, payload_json: str | None = None) -> str:

@@ -45,6 +45,7 @@ from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
+    NIL_ID,
     BatchInfo,
     BatchState,
     Envelope,
@@ -57,7 +58,7 @@ from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.records import BatchFlow
 from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
-from actorjobs._store.schema.columns import NIL_ID, UtcDateTime, among, force_index, id_text, is_found, unindexed
+from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_text, is_found, unindexed
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row

@@ -16,11 +16,11 @@ from sqlalchemy import ColumnElement, Connection, Select, and_, delete, func, in
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageRecord, MessageState, RunKey
-from actorjobs._model.run import Run, RunState, describe_state
+from actorjobs._model.run import NIL_ID, Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
-from actorjobs._store.schema.columns import NIL_ID, among
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.dialect import KeyRange

@@ -20,11 +20,11 @@ from actorjobs._jobs.partitions import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
-from actorjobs._model.run import RunState, describe_state, is_run_id
+from actorjobs._model.run import NIL_ID, RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
-from actorjobs._store.schema.columns import NIL_ID, among
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.graph import Upstream

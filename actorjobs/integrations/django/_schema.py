@@ -6,11 +6,7 @@ from typing import Any
 
 from django.conf import settings
 
-from actorjobs._store.backends.external import resolve_sync
-from actorjobs._store.backends.registry import get_dialect
-from actorjobs._store.sql.migrate import check_schema, delete_all
 from actorjobs._support.clock import SystemClock
-from actorjobs.integrations.django._database import external_database
 
 
 def database() -> str:
@@ -25,6 +21,11 @@ def sync_schema(using: str, **kwargs: Any) -> None:
     Django also runs `flush` at the end of each `TransactionTestCase`.
     """
     if using == database():
+        from actorjobs._store.backends.external import resolve_sync
+        from actorjobs._store.backends.registry import get_dialect
+        from actorjobs._store.sql.migrate import check_schema, delete_all
+        from actorjobs.integrations.django._database import external_database
+
         store = external_database(using)
         resolve_sync(check_schema(store, get_dialect(store.url, SystemClock()), migrate=True))
         if "plan" not in kwargs:  # `migrate` passes a plan, and `flush` does not.
