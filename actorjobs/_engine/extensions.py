@@ -8,14 +8,16 @@ extension point, `Subscriber` in `events.py`, observes changes after they are co
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from actorjobs._engine.attempt import RunningAttempt, Slot
-from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope
+
+if TYPE_CHECKING:
+    from actorjobs._engine.attempt import RunningAttempt, Slot
+    from actorjobs._engine.outcome import CallResult
 
 
 class Authorizer(Protocol):

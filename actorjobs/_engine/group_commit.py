@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
@@ -28,11 +28,13 @@ from actorjobs._model.lease import DEFAULT_LEASE, LeaseTiming
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
 from actorjobs._store import Store
-from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.engine.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRejected
+
+if TYPE_CHECKING:
+    from actorjobs._store.engine.attempts import ProgressUpdate
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -230,8 +232,8 @@ class GroupCommitWriter:
 
         Each result is the run's new state, or `None` if another worker owns the run.
         """
-        self.progress_updates = GroupCommit[ProgressUpdate, bool](
-            "checkpoints", self._store.attempts.save_progress_updates, LOCKED_SECONDS
+        self.progress_updates: GroupCommit[ProgressUpdate, bool] = GroupCommit(
+            "checkpoints", lambda updates: self._store.attempts.save_progress_updates(updates), LOCKED_SECONDS
         )
         """The group commit for the progress and checkpoints of running attempts."""
         self._registered: list[GroupCommit[Any, Any]] = []

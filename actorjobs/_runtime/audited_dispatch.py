@@ -33,18 +33,18 @@ async def dispatch_with_audit(runtime: Runtime, envelopes: Sequence[Envelope]) -
     try:
         handles = [await runtime.dispatch(envelopes[0])] if is_single else await runtime.dispatch_many(envelopes)
     except (IdempotencyConflict, DuplicateRun) as error:
-        await get_session(runtime).audit_writer.record_start(
+        await get_session(runtime).admin.audit_writer.record_start(
             "dispatch conflict", f"run {error.run_id} of {job}", tenant=tenant
         )
         raise
     run_ids = [handle.id for handle in handles if not handle.existing or may_replace(envelopes[0])]
     if run_ids:
         subject = f"run {run_ids[0]}" if len(run_ids) == 1 else f"runs {run_ids[0]} to {run_ids[-1]}"
-        await get_session(runtime).audit_writer.record_done(
+        await get_session(runtime).admin.audit_writer.record_done(
             "dispatch", f"{subject} of {job}", runs=len(run_ids), tenant=tenant
         )
     elif is_single:
-        await get_session(runtime).audit_writer.record_start(
+        await get_session(runtime).admin.audit_writer.record_start(
             "dispatch duplicate", f"run {handles[0].id} of {job}", tenant=tenant
         )
     return handles

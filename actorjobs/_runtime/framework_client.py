@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._brokers.notifier import Notifier
@@ -33,7 +33,6 @@ from actorjobs._runtime.session import Client, SessionOptions, create_services, 
 from actorjobs._store import Store
 from actorjobs._store.backends.external import ExternalDatabase, resolve_sync
 from actorjobs._store.backends.registry import get_dialect
-from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.framework_hooks import ThreadBridge
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._worker.dependencies import DependencyResolver
@@ -43,6 +42,10 @@ from actorjobs.config import Settings
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from actorjobs.telemetry._metrics.instruments import get_meters
 from actorjobs.telemetry._metrics.runs import RunMetrics
+
+if TYPE_CHECKING:
+    from actorjobs._admin.api import AdminApi
+    from actorjobs._store.workflows.inbox import Delivery, Message
 
 T = TypeVar("T")
 
@@ -76,7 +79,7 @@ class FrameworkClient(Client):
             max_concurrent_requests=sys.maxsize,
             cipher=new_cipher(settings, options),
         )
-        self.store.limits.partitions = options.registry.partitions
+        self.store.use_partitions(options.registry.partitions)
         notifier = _Notifier(store=self.store, clock=options.clock, random=options.random)
         self.services = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
         meters = get_meters(options.meter_provider)
@@ -86,8 +89,19 @@ class FrameworkClient(Client):
         wait = get_dispatch_wait(settings)
         self.pipeline = _Pipeline(self, metrics, wait)
         self._needs_loop = bool(wait or options.guard.is_enabled or options.hooks.dispatch_middleware)
-        self._create_admin_api(
-            _AuditWriter(self), _Results(self), _Resolver(self.services), send=self._send, run_sync=bridge.call_async
+
+    def _new_admin_api(self) -> AdminApi:
+        from actorjobs._admin.api import AdminApi
+
+        return AdminApi(
+            self.services,
+            _AuditWriter(self),
+            _Results(self),
+            _Resolver(self.services),
+            pipeline=self.pipeline,
+            dispatcher=self._dispatcher,
+            send=self._send,
+            run_sync=self.bridge.call_async,
         )
 
     def run_dispatch(self, dispatch: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -17,19 +17,10 @@ from anyio import CancelScope
 from anyio.from_thread import start_blocking_portal
 from typing_extensions import Unpack
 
-from actorjobs._admin.audit import Audit
-from actorjobs._admin.batches import Batches
-from actorjobs._admin.diagnostics.doctor import Finding, diagnose, diagnose_broker, repair_store
-from actorjobs._admin.diagnostics.pending import PendingReport, check_pending
-from actorjobs._admin.error_groups import Errors
-from actorjobs._admin.limits import Limits
-from actorjobs._admin.privacy import Privacy
-from actorjobs._admin.queues import Queues
-from actorjobs._admin.runs import Runs
-from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import check_envelope
+from actorjobs._imports import WORKER_MODULES, preload
 from actorjobs._isolation.child_guard import forbid_runtime_in_child
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
@@ -61,12 +52,9 @@ from actorjobs._runtime.arguments import (
     check_names,
     check_schedules,
 )
-from actorjobs._runtime.inline import perform_inline
 from actorjobs._runtime.notebook import find_orphaned_runtimes
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
-from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
-from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._store.sql.diagnostics import UnsupportedTopology
 from actorjobs._store.store import StoreHandle
 from actorjobs._support import platform
@@ -78,6 +66,19 @@ from actorjobs._tasks import how_to_open, run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable, describe
 from actorjobs.telemetry._metrics.instruments import MeterProvider
+
+if TYPE_CHECKING:
+    from actorjobs._admin.audit import Audit
+    from actorjobs._admin.batches import Batches
+    from actorjobs._admin.diagnostics.doctor import Finding
+    from actorjobs._admin.diagnostics.pending import PendingReport
+    from actorjobs._admin.error_groups import Errors
+    from actorjobs._admin.limits import Limits
+    from actorjobs._admin.privacy import Privacy
+    from actorjobs._admin.queues import Queues
+    from actorjobs._admin.runs import Runs
+    from actorjobs._admin.schedules import Schedules
+    from actorjobs._store.admin.key_rotation import Rotation
 
 T = TypeVar("T")
 
@@ -332,6 +333,7 @@ class Runtime(DispatchMixin, Dispatcher):
             TopologyMismatch: A RabbitMQ queue or exchange cannot be declared or used.
         """
         forbid_runtime_in_child(pools=True)
+        preload(*WORKER_MODULES)
         queues = self._registry.served(only)
         for previous in find_orphaned_runtimes(self):
             if previous._opened is not None and previous._opened.loop is asyncio.get_running_loop():
@@ -448,6 +450,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if self._options.has_harness:  # A test has started the application's lifespan inside the harness.
             yield self
             return
+        preload("_admin", "_store", "_worker.journal")  # An import on first use would block a server's requests.
         open_runtime = self.open if embed else self._connect
         retry_task: asyncio.Task[None] | None = None
         try:
@@ -636,7 +639,7 @@ class Runtime(DispatchMixin, Dispatcher):
                     await batch.dispatch(import_row, row)
             ```
         """
-        return self._client.batches._fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)  # pyright: ignore[reportPrivateUsage]
+        return self._client.admin.batches._fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)  # pyright: ignore[reportPrivateUsage]
 
     def envelope(self, job: str, payload: Any, **options: Unpack[EnvelopeOptions]) -> Envelope:
         """Build an envelope from a job name and a JSON payload, without dispatching it.
@@ -728,42 +731,42 @@ class Runtime(DispatchMixin, Dispatcher):
     @property
     def runs(self) -> Runs:
         """The API for reading and managing runs."""
-        return self._client.runs
+        return self._client.admin.runs
 
     @property
     def batches(self) -> Batches:
         """The API for reading and managing batches."""
-        return self._client.batches
+        return self._client.admin.batches
 
     @property
     def queues(self) -> Queues:
         """The API for pausing, resuming, and scaling queues."""
-        return self._client.queues
+        return self._client.admin.queues
 
     @property
     def limits(self) -> Limits:
         """The API for inspecting and overriding limits, and for pausing tenants."""
-        return self._client.limits
+        return self._client.admin.limits
 
     @property
     def errors(self) -> Errors:
         """The API for grouping failed runs by cause."""
-        return self._client.errors
+        return self._client.admin.errors
 
     @property
     def privacy(self) -> Privacy:
         """The API for finding, exporting, and erasing a data subject's data."""
-        return self._client.privacy
+        return self._client.admin.privacy
 
     @property
     def schedules(self) -> Schedules:
         """The API for creating, pausing, resuming, and deleting schedules."""
-        return self._client.schedules
+        return self._client.admin.schedules
 
     @property
     def audit(self) -> Audit:
         """The API for the audit log."""
-        return self._client.audit
+        return self._client.admin.audit
 
     @property
     def store(self) -> StoreHandle:
@@ -825,6 +828,8 @@ class Runtime(DispatchMixin, Dispatcher):
         The keys have the form `job NAME` or `schedule NAME`. Workers skip these entries
         and run all other jobs and schedules.
         """
+        from actorjobs._runtime.startup_checks import find_startup_errors
+
         options = self._options
         return find_startup_errors(self._registry, options.schedules, context=options.app)
 
@@ -841,6 +846,8 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """
+        from actorjobs._admin.diagnostics.pending import check_pending
+
         await self._guard.runs()
         return await check_pending(self._session.store, self._registry)
 
@@ -866,7 +873,7 @@ class Runtime(DispatchMixin, Dispatcher):
         await self._guard.runs()
         rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
-            await self._session.audit_writer.record_start(
+            await self._session.admin.audit_writer.record_start(
                 "decrypt" if decrypt else "rotate keys", "the stored values of this namespace"
             )
         return await rotator.rotate()
@@ -884,12 +891,14 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """
+        from actorjobs._admin.diagnostics.doctor import diagnose, diagnose_broker, repair_store
+
         await self._guard.runs()
         session = self._session
         repaired: list[Finding] = []
         if repair:
             repaired = await repair_store(session.services, count_lost_attempts=session.settings.count_lost_attempts)
-            await session.audit_writer.record_done("repair", "the runs of dead workers")
+            await session.admin.audit_writer.record_done("repair", "the runs of dead workers")
         return [
             *repaired,
             *await diagnose(session.store, self.startup_errors, retention_by_state(session.settings)),
@@ -1007,6 +1016,8 @@ class Runtime(DispatchMixin, Dispatcher):
             AttemptTimedOut: The handler exceeded the envelope's timeout.
             IgnoredCancellation: The handler kept running after its timeout.
         """
+        from actorjobs._runtime.inline import perform_inline
+
         await self._guard.enqueue(envelope)
         app = self._opened.app if self._opened is not None else None
         return await perform_inline(

@@ -10,33 +10,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from anyio import CancelScope
 
-from actorjobs._admin.audit import Audit, AuditWriter
-from actorjobs._admin.batches import Batches
-from actorjobs._admin.error_groups import Errors
-from actorjobs._admin.limits import Limits
-from actorjobs._admin.messages import RunSync
-from actorjobs._admin.privacy import Privacy
-from actorjobs._admin.queues import Queues
-from actorjobs._admin.runs import Runs
-from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.events import Dispatched, Events, Subscriber
-from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
-from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -49,20 +39,15 @@ from actorjobs._model.run import Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination, open_notifier
-from actorjobs._runtime.external.recorder import JobRecorder
 from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
-from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.journal import JournalWriter
 from actorjobs._worker.maintenance.statistics import AttemptCounts
-from actorjobs._worker.metrics import RuntimeMetrics
 from actorjobs._worker.observers import Observers
 from actorjobs._worker.results import Results
-from actorjobs._worker.scheduler import Scheduler
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._metrics.baseline import export_baseline
@@ -70,8 +55,12 @@ from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
 from actorjobs.telemetry._tracing.tracer import open_tracing
 
 if TYPE_CHECKING:
+    from actorjobs._admin.api import AdminApi
+    from actorjobs._engine.executor import Executor
     from actorjobs._isolation.parent.runner import ChildProcessRunner
     from actorjobs._worker.idle import IdleCheck
+    from actorjobs._worker.journal import JournalWriter
+    from actorjobs._worker.metrics import RuntimeMetrics
     from actorjobs._worker.worker import Worker
 
 logger = logging.getLogger("actorjobs.runtime")
@@ -192,48 +181,19 @@ def _check_clock(settings: Settings, clock: Clock) -> None:
         )
 
 
-class Client:
+class Client(ABC):
     """The components that dispatch and manage runs."""
 
     services: Services
     pipeline: DispatchPipeline
-    _dispatcher: BatchDispatcher
 
-    def _create_admin_api(
-        self,
-        audit: AuditWriter,
-        results: Results,
-        resolver: DependencyResolver,
-        *,
-        send: Callable[[Message], Awaitable[Delivery]],
-        run_sync: RunSync,
-    ) -> None:
-        services = self.services
-        self.audit_writer = audit
-        self.audit = Audit(services, audit)
-        self.queues = Queues(services, audit)
-        self.runs = Runs(
-            services,
-            audit,
-            accept=partial(self.pipeline.accept, is_replay=True),
-            send=send,
-            run_sync=run_sync,
-            results=results,
-            resolver=resolver,
-        )
-        self.limits = Limits(services, audit)
-        self.errors = Errors(services)
-        self.privacy = Privacy(services, audit, results=results)
-        self.schedules = Schedules(services, audit, pipeline=self.pipeline, handle=self.runs.handle)
-        self.batches = Batches(
-            services,
-            audit,
-            runs=self.runs,
-            pipeline=self.pipeline,
-            dispatcher=self._dispatcher,
-            resolver=resolver,
-            results=results,
-        )
+    @cached_property
+    def admin(self) -> AdminApi:
+        """The admin API, which is imported on first use."""
+        return self._new_admin_api()
+
+    @abstractmethod
+    def _new_admin_api(self) -> AdminApi: ...
 
 
 class RuntimeSession(Client):
@@ -284,7 +244,7 @@ class RuntimeSession(Client):
         self.services = services = create_services(
             self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
         )
-        results = Results(store, options.clock)
+        self._results = results = Results(store, options.clock)
         self._resolver = resolver = DependencyResolver(services)
         self.counts = AttemptCounts(store)
         services.events.subscribe(results, resolver, self.counts)
@@ -305,7 +265,6 @@ class RuntimeSession(Client):
         resolver.start()
         closing.push_async_callback(resolver.stop)
         self._writer = GroupCommitWriter(services, self.settings.lease)
-        self._journal_writer = JournalWriter(store, self._writer, resolver)
         closing.push_async_callback(self._writer.stop)
         # Observers may dispatch runs, so they catch up once while the writer still accepts dispatches.
         closing.push_async_callback(self._observers.close)
@@ -317,10 +276,24 @@ class RuntimeSession(Client):
             authorize=new_authorizer(services),
             wait=get_dispatch_wait(self.settings),
         )
-        self._create_admin_api(
-            AuditWriter(services),
-            results,
-            resolver,
+
+    @cached_property
+    def _journal_writer(self) -> JournalWriter:
+        from actorjobs._worker.journal import JournalWriter
+
+        return JournalWriter(self.store, self._writer, self._resolver)
+
+    def _new_admin_api(self) -> AdminApi:
+        from actorjobs._admin.api import AdminApi
+        from actorjobs._admin.audit import AuditWriter
+
+        return AdminApi(
+            self.services,
+            AuditWriter(self.services),
+            self._results,
+            self._resolver,
+            pipeline=self.pipeline,
+            dispatcher=self._dispatcher,
             send=self._journal_writer.messages.put,
             run_sync=partial(run_on_loop, self.loop),
         )
@@ -336,12 +309,14 @@ class RuntimeSession(Client):
     async def _register_jobs(self, *, worker: bool) -> None:
         originals = await self.store.jobs.register(self._registry.queues, worker=worker, save=self._options.is_deployed)
         self._registry.use_original_keys(originals)
-        self.store.limits.partitions = self._registry.partitions
+        self.store.use_partitions(self._registry.partitions)
 
     def _new_metrics(self) -> RuntimeMetrics | None:
         meters = get_meters(self._options.meter_provider)
         if meters is None:
             return None
+        from actorjobs._worker.metrics import RuntimeMetrics
+
         metering = RuntimeMetrics(
             meters,
             store=self.store,
@@ -364,8 +339,10 @@ class RuntimeSession(Client):
 
         Jobs and schedules listed in `startup_errors` are skipped.
         """
+        from actorjobs._runtime.external.recorder import JobRecorder
         from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
         from actorjobs._worker.idle import IdleCheck
+        from actorjobs._worker.scheduler import Scheduler
 
         for name, reason in startup_errors.items():
             logger.error("Skipping %s: %s", name, reason)
@@ -389,7 +366,7 @@ class RuntimeSession(Client):
         schedules = [
             schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in startup_errors
         ]
-        declaration = await self.schedules._declare(schedules)  # pyright: ignore[reportPrivateUsage]
+        declaration = await self.admin.schedules._declare(schedules)  # pyright: ignore[reportPrivateUsage]
         options = WorkerOptions(
             queues=queues,
             metadata=build_worker_metadata(
@@ -423,6 +400,8 @@ class RuntimeSession(Client):
             self._closing.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
+        from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
+
         check_resource_limits(self._registry.definitions, queues)
         actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]
         setup = build_child_setup(
@@ -441,6 +420,7 @@ class RuntimeSession(Client):
         return ChildProcessRunner(self.services, pool)
 
     def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
+        from actorjobs._engine.executor import Executor
         from actorjobs._worker.context import ContextBuilder
 
         settle = self._writer.settlements.put

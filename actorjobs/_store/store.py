@@ -13,51 +13,27 @@ from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
-from actorjobs._store.admin.audit import AuditStore
-from actorjobs._store.admin.bulk_operations import OperationStore
-from actorjobs._store.admin.key_rotation import Rotator
-from actorjobs._store.admin.logs import LogLimitHook
-from actorjobs._store.admin.privacy import PrivacyStore
-from actorjobs._store.admin.runs import RunStore
-from actorjobs._store.admin.sessions import SessionStore
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.backends.registry import get_backend, open_database
 from actorjobs._store.context import MAX_CONCURRENT_REQUESTS, StoreContext
-from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
-from actorjobs._store.engine.workers import Workers
-from actorjobs._store.limits.breakers import BreakerHook
-from actorjobs._store.limits.claims import PartitionClaimer
-from actorjobs._store.limits.keys import KeyLocks
-from actorjobs._store.limits.overrides import LimitStore
-from actorjobs._store.limits.positions import HoldHook
-from actorjobs._store.queues.depth import DepthStore
-from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
-from actorjobs._store.retention import Retention
-from actorjobs._store.schedules import ScheduleStore
 from actorjobs._store.schema.comparison import find_unbuilt_indexes
-from actorjobs._store.search.error_groups import ErrorGroups
-from actorjobs._store.search.statistics import Statistics
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, OnError
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.versions.registration import JobStore
-from actorjobs._store.versions.results import ResultVersionHook
 from actorjobs._store.workflows.admission import Admission
-from actorjobs._store.workflows.batches import BatchStore
-from actorjobs._store.workflows.dependencies import DependencyStore
-from actorjobs._store.workflows.inbox import Inbox
-from actorjobs._store.workflows.journal import JournalStore, SuspensionHook
-from actorjobs._store.workflows.streams import StreamStore
-from actorjobs._store.workflows.uniqueness import yield_to_newer_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from actorjobs._store.admin.key_rotation import Rotator
 
 
 class StoreHandle(Protocol):
@@ -103,6 +79,60 @@ class Store:
         )
         user_transactions = UserTransactions(context)
         self.dispatches = Dispatches(context, user_transactions, Admission(context))
+        self.jobs = JobStore(context)
+        self.scripts = context.scripts
+        self.has_notifications = context.dialect.has_notifications
+        """Whether idle workers can rely on `notify` instead of polling."""
+        self.is_external = isinstance(database, ExternalDatabase)
+        """Whether the store uses the connection and the transaction of each caller."""
+        self._context = context
+        self._database = database
+        self._user_transactions = user_transactions
+        self._is_open = False
+        self._has_repositories = False
+
+    if not TYPE_CHECKING:  # Type checkers would accept any misspelled name.
+
+        def __getattr__(self, name: str) -> object:
+            if not name.startswith("_") and not self._has_repositories:
+                self._create_repositories()
+            return object.__getattribute__(self, name)
+
+    def _create_repositories(self) -> None:
+        """Create the repositories that a dispatch does not need, on first use.
+
+        The threads of a framework client may each do this. That is harmless, because
+        the state that a client uses is in the shared context.
+        """
+        from actorjobs._store.admin.audit import AuditStore
+        from actorjobs._store.admin.bulk_operations import OperationStore
+        from actorjobs._store.admin.logs import LogLimitHook
+        from actorjobs._store.admin.privacy import PrivacyStore
+        from actorjobs._store.admin.runs import RunStore
+        from actorjobs._store.admin.sessions import SessionStore
+        from actorjobs._store.engine.attempts import Attempts
+        from actorjobs._store.engine.workers import Workers
+        from actorjobs._store.limits.breakers import BreakerHook
+        from actorjobs._store.limits.claims import PartitionClaimer
+        from actorjobs._store.limits.keys import KeyLocks
+        from actorjobs._store.limits.overrides import LimitStore
+        from actorjobs._store.limits.positions import HoldHook
+        from actorjobs._store.queues.depth import DepthStore
+        from actorjobs._store.queues.state import QueueStore
+        from actorjobs._store.retention import Retention
+        from actorjobs._store.schedules import ScheduleStore
+        from actorjobs._store.search.error_groups import ErrorGroups
+        from actorjobs._store.search.statistics import Statistics
+        from actorjobs._store.versions.results import ResultVersionHook
+        from actorjobs._store.workflows.batches import BatchStore
+        from actorjobs._store.workflows.dependencies import DependencyStore
+        from actorjobs._store.workflows.inbox import Inbox
+        from actorjobs._store.workflows.journal import JournalStore, SuspensionHook
+        from actorjobs._store.workflows.streams import StreamStore
+        from actorjobs._store.workflows.uniqueness import yield_to_newer_run
+
+        context = self._context
+        user_transactions = self._user_transactions
         key_locks = KeyLocks(context)
         claimer = PartitionClaimer(context, key_locks)
         self.ordering = claimer.ordering
@@ -114,7 +144,6 @@ class Store:
             result_hook=ResultVersionHook(context),
             resolve_conflict=yield_to_newer_run,
         )
-        self.jobs = JobStore(context)
         self.workers = Workers(context)
         self.queues = QueueStore(context)
         self.depth = DepthStore(context)
@@ -133,14 +162,7 @@ class Store:
         self.audit = AuditStore(context, user_transactions)
         self.operations = OperationStore(context)
         self.sessions = SessionStore(context)
-        self.scripts = context.scripts
-        self.has_notifications = context.dialect.has_notifications
-        """Whether idle workers can rely on `notify` instead of polling."""
-        self.is_external = isinstance(database, ExternalDatabase)
-        """Whether the store uses the connection and the transaction of each caller."""
-        self._context = context
-        self._database = database
-        self._is_open = False
+        self._has_repositories = True
 
     def __repr__(self) -> str:
         return f"Store({self.url!r}, namespace={self._context.namespace!r})"
@@ -179,6 +201,10 @@ class Store:
     def has_autocommit(self) -> bool:
         """Whether heartbeats autocommit, so that a blocked event loop holds no lock."""
         return self._database.has_autocommit
+
+    def use_partitions(self, partitions: Partitions) -> None:
+        """Set the limits that this process applies."""
+        self._context.partitions = partitions
 
     def listen(self, on_notification: Callable[[Notification], None]) -> AbstractAsyncContextManager[OnError]:
         """Call `on_notification` whenever another process may have committed a change.
@@ -267,6 +293,8 @@ class Store:
         Raises:
             InvalidOption: No encryption keys are configured.
         """
+        from actorjobs._store.admin.key_rotation import Rotator
+
         if self.cipher.keys is None:
             raise InvalidOption(
                 "No encryption keys are configured. Set Runtime(encryption=...) or ACTORJOBS_ENCRYPTION_KEYS."

@@ -5,7 +5,7 @@ The pytest fixtures `recorded_jobs` and `job_harness` are in `actorjobs.testing.
 
 from typing import TYPE_CHECKING
 
-from actorjobs._support.imports import export_lazily
+from actorjobs._imports import export_lazily
 
 if TYPE_CHECKING:
     from actorjobs.testing._context import FakeContext, FakeFields, fake_context

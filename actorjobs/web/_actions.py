@@ -95,7 +95,7 @@ async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[]
     try:
         return await dispatch_replay(ctx.runtime.runs, run.id, payload=read_payload(), reason=reason)
     except PayloadInvalid as error:
-        await get_session(ctx.runtime).audit_writer.record_start(
+        await get_session(ctx.runtime).admin.audit_writer.record_start(
             "replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant
         )
         redactor = await ctx.redactor.for_run(run)

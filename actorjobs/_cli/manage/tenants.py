@@ -143,12 +143,12 @@ def purge(
             for schedule in schedules:
                 await runtime.schedules.delete(schedule, force=True)
             await get_store(runtime).batches.delete_for_tenant(name)
-            await get_session(runtime).audit_writer.record_done(
+            await get_session(runtime).admin.audit_writer.record_done(
                 "delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name
             )
             if messages:
                 deleted = plural(await get_store(runtime).inbox.delete_early(name), "message")
-                await get_session(runtime).audit_writer.record_done(
+                await get_session(runtime).admin.audit_writer.record_done(
                     "delete", f"{deleted} of tenant {name}", tenant=name
                 )
         return summary if has_related else None

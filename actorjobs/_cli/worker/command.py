@@ -12,6 +12,7 @@ from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker, take_parent_pipe
 from actorjobs._engine.events import attempt_logger
+from actorjobs._imports import WORKER_MODULES, preload
 from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs
@@ -104,6 +105,7 @@ def worker(
             )
         raise typer.Exit(_run_reloading(build_command(0)))
     platform.receive_sigterm(take_parent_pipe)  # The reloader must be able to stop an import that hangs.
+    preload(*WORKER_MODULES, "_isolation.parent.runner")
     runtime = load_app(app_name)
     if log_attempts is not None:  # The application's `dictConfig` would reset an earlier level.
         attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)

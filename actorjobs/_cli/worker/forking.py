@@ -12,7 +12,7 @@ import selectors
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
-from importlib import import_module
+from random import Random
 from types import FrameType
 from typing import Final
 
@@ -20,7 +20,7 @@ from anyio import CapacityLimiter
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, OVER_MEMORY, run_on_uvloop
 from actorjobs._isolation.forking import clear_exit_handlers, reseed_numpy
-from actorjobs._runtime.broker import get_destination
+from actorjobs._runtime.broker import open_notifier
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
@@ -31,12 +31,11 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 
 def import_drivers(settings: Settings) -> None:
     """Import the drivers that these settings require, without connecting."""
-    import_module("actorjobs._worker.factory")  # A runtime imports this lazily, but every worker needs it.
 
     async def load() -> None:
         CapacityLimiter(1)
-        get_destination(settings)
-        await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
+        store = await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
+        open_notifier(settings, store=store, clock=SystemClock(), random=Random())
 
     run_on_uvloop(load())
 

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from actorjobs import _codec as codec
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
+from actorjobs._imports import HANDLER_MODULES, preload
 from actorjobs._isolation import child_guard
 from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests
@@ -351,6 +352,7 @@ def import_application(setup: Message) -> Any:
 
     Importing up front makes an import error fail the child's startup instead of a run.
     """
+    preload(*HANDLER_MODULES)
     if setup["main"] is not None:
         load_main(setup["main"])
     for module in setup["first_imports"]:

@@ -48,10 +48,6 @@ class LimitStore(Repository):
         """The limits that this process applies when it claims runs."""
         return self._context.partitions
 
-    @partitions.setter
-    def partitions(self, partitions: Partitions) -> None:
-        self._context.partitions = partitions
-
     @writes
     def set(
         self,

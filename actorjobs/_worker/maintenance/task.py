@@ -7,13 +7,15 @@ from collections.abc import Callable, Collection, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from actorjobs._engine.services import Services
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import Periodic
-from actorjobs._worker.recovery.lease import Lease
 from actorjobs.errors import StoreUnavailable
+
+if TYPE_CHECKING:
+    from actorjobs._worker.recovery.lease import Lease
 
 FALLBACK_INTERVAL = 60.0
 """Seconds after which an on-demand task runs even if no poll has reported work."""

@@ -72,7 +72,9 @@ class Sessions:
         if session:
             await get_store(self._runtime).sessions.end(digest)
             with acting_as(session[0] or "unknown", via="dashboard"):
-                await get_session(self._runtime).audit_writer.record_done("sign out", f"from {client_address(request)}")
+                await get_session(self._runtime).admin.audit_writer.record_done(
+                    "sign out", f"from {client_address(request)}"
+                )
 
 
 class LoginThrottle:

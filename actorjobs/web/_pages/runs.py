@@ -433,7 +433,7 @@ async def stop_operation(ctx: RequestContext) -> Response:
     operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
     actions.require_action(ctx, operation.action)
     await get_store(ctx.runtime).operations.stop(operation.id, ctx.user.name)
-    await get_session(ctx.runtime).audit_writer.record_done("stop", f"{operation.action} of {operation.target}")
+    await get_session(ctx.runtime).admin.audit_writer.record_done("stop", f"{operation.action} of {operation.target}")
     return ctx.render.redirect(f"/operations/{operation.id}")
 
 

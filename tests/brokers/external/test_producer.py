@@ -37,6 +37,7 @@ from tests.brokers.external.support import (
 )
 from tests.brokers.test_session import with_password
 from tests.integrations.test_asgi import TRACE, TRACEPARENT, make_client
+from tests.support.imports import find_imports
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import until
 
@@ -352,3 +353,23 @@ async def test_published_payload_is_limited_by_its_job(broker: Broker, producer:
         assert {run.result for run in await wait_until_finished(worker, 2)} == {4_000_000, 400_000}
         await broker.publish("external:echo", {"text": "x" * 400_000})
         assert "max_size=" in await broker.take_reason()
+
+
+PUBLISH = """
+import asyncio
+import actorjobs as aj
+
+@aj.job("external:ping", queue="work")
+def ping() -> None: ...
+
+async def publish():
+    async with aj.Producer(sys.argv[1], namespace=sys.argv[2]):
+        await ping.dispatch()
+
+asyncio.run(publish())
+"""
+
+
+@pytest.mark.usefixtures("broker")
+async def test_producer_does_not_import_sqlalchemy(rabbitmq_server: str, shared_namespace: str) -> None:
+    assert "sqlalchemy" not in await asyncio.to_thread(find_imports, PUBLISH, rabbitmq_server, shared_namespace)

@@ -118,7 +118,7 @@ async def claim_chunks(trial: Trial, runs: int) -> None:
     async def handler(items: list[Customer]) -> None: ...
 
     await set_limits(trial.store)
-    trial.store.limits.partitions = Partitions({JOB: get_definition(handler)}, {})
+    trial.store.use_partitions(Partitions({JOB: get_definition(handler)}, {}))
     await accepted(trial.store, *per_customer(trial, runs))
     claims = await measure_claim(trial)
     assert [len(claim.followers) for claim in claims] == ([2] * trial.size if runs == 3 else [])

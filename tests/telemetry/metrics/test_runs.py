@@ -21,7 +21,6 @@ from sqlalchemy.orm import Session
 import actorjobs as aj
 from actorjobs._engine import executor
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._runtime import session
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._metrics.catalog import LONG_SECONDS, METRICS, SECONDS
@@ -392,7 +391,7 @@ async def test_without_an_sdk_nothing_is_measured(
     make_runtime: MakeRuntime, provider: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     created: list[object] = []
-    monkeypatch.setattr(session, "RuntimeMetrics", created.append)
+    monkeypatch.setattr("actorjobs._worker.metrics.RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=provider):
         await (await work.dispatch(Work())).result(timeout=60)
     assert created == []
@@ -401,7 +400,7 @@ async def test_without_an_sdk_nothing_is_measured(
 async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
     created: list[object] = []
-    monkeypatch.setattr(session, "RuntimeMetrics", created.append)
+    monkeypatch.setattr("actorjobs._worker.metrics.RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=MeterProvider()):
         await (await work.dispatch(Work())).result(timeout=60)
     assert created == []

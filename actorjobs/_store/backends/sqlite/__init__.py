@@ -7,13 +7,13 @@ from typing import Any
 from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
+from actorjobs._store.backends.sqlite.file_info import read_file_info
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import TOPIC, wake_workers_of
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
-from actorjobs._store.sql.diagnostics import FileInfo
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import get_pacing
@@ -35,12 +35,6 @@ def _notify(driver_connection: Any, topic: str, count: float) -> None:
     wake_workers_of(driver_connection, TOPIC + topic.encode())
 
 
-async def _read_file_info(database: Database) -> FileInfo | None:
-    from actorjobs._store.backends.sqlite.file_info import read_file_info
-
-    return await read_file_info(database)
-
-
 BACKEND = Backend(
     schemes=("sqlite",),
     example_url="sqlite:///file.db",
@@ -52,5 +46,5 @@ BACKEND = Backend(
     is_in_memory=is_in_memory,
     external_drivers={"sqlite3": "pysqlite"},
     external_notify=_notify,
-    read_file_info=_read_file_info,
+    read_file_info=read_file_info,
 )

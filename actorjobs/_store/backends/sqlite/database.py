@@ -31,6 +31,7 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyErro
 from sqlalchemy.pool import StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
+from actorjobs._store.backends.sqlite.file_info import NETWORK_FILE_SYSTEMS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import (
     COMMITTED,
@@ -81,9 +82,6 @@ A rebuild blocks writers, so it must finish within `LOCK_TIMEOUT_SECONDS`.
 PURGE_TIMEOUT_SECONDS = 8.0
 """The time that `wipe` waits for readers to release the write-ahead log."""
 PURGE_RETRY_SECONDS = 0.5
-NETWORK_FILE_SYSTEMS = frozenset(
-    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "fuse.sshfs", "afs", "ceph", "glusterfs"}
-)
 
 
 _open_databases: WeakSet[SqliteDatabase] = WeakSet()

@@ -8,11 +8,14 @@ from pathlib import Path
 
 from sqlalchemy import Connection, text
 
-from actorjobs._store.backends.sqlite.database import NETWORK_FILE_SYSTEMS
 from actorjobs._store.backends.sqlite.urls import database_path
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
 from actorjobs._support.platform import file_system
+
+NETWORK_FILE_SYSTEMS = frozenset(
+    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "fuse.sshfs", "afs", "ceph", "glusterfs"}
+)
 
 
 async def read_file_info(database: Database) -> FileInfo | None:

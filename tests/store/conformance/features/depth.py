@@ -38,7 +38,7 @@ class Reconciling(StoreFixtures):
 
     async def test_concurrency_limit_caps_startable_runs(self, store: Store, foreign: Store) -> None:
         await set_limits(store, aj.Concurrency(2, by="customer_id"))
-        foreign.limits.partitions = store.limits.partitions
+        foreign.use_partitions(store.limits.partitions)
         await foreign.workers.register(worker("theirs"))
         for client in (store, foreign):
             await accepted(client, *map(for_customer, (1, 1, 1, 1, 2)), envelope(job=OTHER))

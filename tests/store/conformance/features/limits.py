@@ -50,7 +50,7 @@ def partitions(*limits: Any, **queue: Any) -> Partitions:
 
 async def set_limits(store: Store, *limits: Any, **queue: Any) -> Store:
     """Configure the limits on the store and register a worker."""
-    store.limits.partitions = partitions(*limits, **queue)
+    store.use_partitions(partitions(*limits, **queue))
     if OWNER not in {info.id for info in await store.workers.list()}:
         await store.workers.register(worker(OWNER))
     return store

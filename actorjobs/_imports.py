@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from functools import cache
 from importlib import import_module
+from pkgutil import iter_modules
 from threading import RLock
+
+HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry")
+"""The modules that a handler may need, even in a child process."""
+WORKER_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_engine", "_runtime", "_store", "_worker")
+
+_DRIVER_PACKAGES = ("_brokers.rabbitmq", "_store.backends")
+"""The packages with optional dependencies. Opening a runtime imports what it needs."""
 
 _lock = RLock()
 """Python raises a deadlock error if one thread imports a package while another imports a
@@ -39,3 +48,16 @@ def export_lazily(
         return namespace.setdefault(name, getattr(module, name))
 
     return get_attribute, lambda: sorted({*namespace, *sources, *submodules})
+
+
+@cache
+def preload(*names: str) -> None:
+    """Import these modules of actorjobs and their submodules, except for the drivers.
+
+    A later import would block the event loop, would be repeated in every fork, and
+    could load the files of another release during a deploy.
+    """
+    for name in names:
+        if name not in _DRIVER_PACKAGES:
+            path = getattr(import_module(f"actorjobs.{name}"), "__path__", ())
+            preload(*(module.name for module in iter_modules(path, f"{name}.")))

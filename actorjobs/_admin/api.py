@@ -1,0 +1,64 @@
+"""Assemble the admin API."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from actorjobs._admin.audit import Audit, AuditWriter
+from actorjobs._admin.batches import Batches
+from actorjobs._admin.error_groups import Errors
+from actorjobs._admin.limits import Limits
+from actorjobs._admin.messages import RunSync
+from actorjobs._admin.privacy import Privacy
+from actorjobs._admin.queues import Queues
+from actorjobs._admin.runs import Runs
+from actorjobs._admin.schedules import Schedules
+from actorjobs._engine.dispatch import DispatchPipeline
+from actorjobs._engine.services import Services
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs._worker.results import Results
+
+
+class AdminApi:
+    """The objects behind `runtime.runs`, `runtime.queues`, and similar attributes."""
+
+    def __init__(
+        self,
+        services: Services,
+        audit: AuditWriter,
+        results: Results,
+        resolver: DependencyResolver,
+        *,
+        pipeline: DispatchPipeline,
+        dispatcher: BatchDispatcher,
+        send: Callable[[Message], Awaitable[Delivery]],
+        run_sync: RunSync,
+    ) -> None:
+        self.audit_writer = audit
+        self.audit = Audit(services, audit)
+        self.queues = Queues(services, audit)
+        self.runs = Runs(
+            services,
+            audit,
+            accept=partial(pipeline.accept, is_replay=True),
+            send=send,
+            run_sync=run_sync,
+            results=results,
+            resolver=resolver,
+        )
+        self.limits = Limits(services, audit)
+        self.errors = Errors(services)
+        self.privacy = Privacy(services, audit, results=results)
+        self.schedules = Schedules(services, audit, pipeline=pipeline, handle=self.runs.handle)
+        self.batches = Batches(
+            services,
+            audit,
+            runs=self.runs,
+            pipeline=pipeline,
+            dispatcher=dispatcher,
+            resolver=resolver,
+            results=results,
+        )
