@@ -55,7 +55,7 @@ async def test_number_of_passes_from_dispatch_to_settlement(
         run = await echo.dispatch(rows)
         await becomes(lambda: has_succeeded(runtime))
         # The payload is checked when it is bound and when it is stored, and the result once.
-        assert +passes == {"dumps": 4, "_are_trivially_valid": 3}
+        assert +passes == {"dumps": 3, "loads": 1, "_are_trivially_valid": 3}
         assert await run.result() == rows
 
 
