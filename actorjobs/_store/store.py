@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
 from actorjobs._jobs.partitions import Partitions
+from actorjobs._store.admission import LazyAdmission
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.backends.registry import get_backend, open_database
 from actorjobs._store.context import MAX_CONCURRENT_REQUESTS, StoreContext
@@ -26,7 +27,6 @@ from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._store.versions.registration import JobStore
-from actorjobs._store.workflows.admission import Admission
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption
 
@@ -78,7 +78,7 @@ class Store:
             cipher=cipher,
         )
         user_transactions = UserTransactions(context)
-        self.dispatches = Dispatches(context, user_transactions, Admission(context))
+        self.dispatches = Dispatches(context, user_transactions, LazyAdmission(context))
         self.jobs = JobStore(context)
         self.scripts = context.scripts
         self.has_notifications = context.dialect.has_notifications

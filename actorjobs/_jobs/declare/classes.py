@@ -37,7 +37,6 @@ from actorjobs._jobs.dispatch.request import (
     with_queue,
 )
 from actorjobs._jobs.dispatch.routing import running_handler
-from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
@@ -58,6 +57,9 @@ from actorjobs._model.tracestate import Relation
 from actorjobs._support.annotations import get_annotations, get_signature
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import InvalidOption
+
+if TYPE_CHECKING:
+    from actorjobs._jobs.durable.context import DurableContext
 
 P = TypeVar("P", bound=BaseModel)
 R = TypeVar("R")

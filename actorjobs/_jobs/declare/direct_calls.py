@@ -11,7 +11,6 @@ from actorjobs._jobs.chunks import ChunkContext
 from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import running_handler, tenant
-from actorjobs._jobs.durable.context import DurableContext, get_journal
 
 T = TypeVar("T")
 
@@ -42,6 +41,8 @@ async def _await_as_handler(definition: Definition | None, ctx: JobContext[Any],
 
 @contextmanager
 def _as_handler(definition: Definition | None, ctx: JobContext[Any]) -> Generator[None]:
+    from actorjobs._jobs.durable.context import DurableContext, get_journal
+
     if definition is not None:
         ContextInternals(ctx).max_size = definition.max_size
     with ExitStack() as stack:

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_
 from pydantic import BaseModel
 
 from actorjobs._jobs.context import JobContext
-from actorjobs._jobs.durable.context import DurableContext
 from actorjobs._support.annotations import get_markers, get_signature, resolve_alias
 from actorjobs.errors import InvalidOption
 
@@ -40,7 +39,7 @@ class FunctionSignature:
 
     @property
     def is_durable(self) -> bool:
-        return self.context is not None and _context_class(self.context.annotation) is DurableContext
+        return self.context is not None and _is_durable_context(self.context.annotation)
 
 
 def read_signature(function: Any, local_names: Mapping[str, Any], *, chunked: bool = False) -> FunctionSignature:
@@ -89,18 +88,30 @@ def takes_durable_context(method: Any, local_names: Mapping[str, Any]) -> bool:
         annotation = parameter.annotation
         with suppress(Exception):  # The annotations of `perform` are optional, and may not resolve at runtime.
             annotation = resolve(annotation, get_globals(method), local_names)
-        if _context_class(annotation) is DurableContext:
+        if _is_durable_context(annotation):
             return True
     return False
+
+
+def _is_durable_context(annotation: Any) -> bool:
+    return _context_class(annotation) not in (None, JobContext)
 
 
 def _context_class(annotation: Any) -> type | None:
     """Return the context class that an annotation names, even as an unresolved string."""
     if isinstance(annotation, str):
         match = _CONTEXT_ANNOTATION.fullmatch(annotation)
-        return match and (DurableContext if match["kind"] == "Durable" else JobContext)
+        return match and (_import_durable_context() if match["kind"] == "Durable" else JobContext)
     kind = get_origin(annotation) or annotation
-    return kind if kind is JobContext or kind is DurableContext else None
+    if JobContext not in getattr(kind, "__mro__", ()):
+        return None
+    return kind if kind is JobContext or kind is _import_durable_context() else None
+
+
+def _import_durable_context() -> type:
+    from actorjobs._jobs.durable.context import DurableContext
+
+    return DurableContext
 
 
 def resolve(annotation: Any, module: Mapping[str, Any], local_names: Mapping[str, Any]) -> Any:
@@ -143,7 +154,7 @@ def _check_injection(function: Any, parameters: list[Parameter]) -> None:
                 f"Parameter {parameter.name!r} is a dependency, but nothing injects it. "
                 "Add @aj.inject(...) below @aj.job, with an injector such as the FastAPI integration's Dependencies()."
             )
-        if hasattr(function, HAS_INJECTION) and _context_class(parameter.annotation) is DurableContext:
+        if hasattr(function, HAS_INJECTION) and _is_durable_context(parameter.annotation):
             raise InvalidOption(
                 "A durable handler cannot have injected parameters, because a suspension would roll back the writes "
                 "of recorded steps. Move @aj.inject and the parameters to the functions that you pass to ctx.step()."

@@ -14,7 +14,6 @@ from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.versions.parameters import StoredArguments
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes
-from actorjobs._store.limits.overrides import move_settings
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, runs, schedules
 from actorjobs._store.sql.rows import parse_envelope
@@ -97,6 +96,8 @@ class JobStore(Repository):
 
     @writes
     def _save(self, connection: Connection, queues: Mapping[str, Queue], *, worker: bool) -> dict[str, JobHistory]:
+        from actorjobs._store.limits.overrides import move_settings
+
         jobs = self._context.jobs
         jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions, queues, worker=worker))
         histories = jobs.load(connection)

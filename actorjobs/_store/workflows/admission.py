@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, partial
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import TypeAlias
 
 from sqlalchemy import Connection, select, update
@@ -57,8 +57,6 @@ Outcomes: TypeAlias = dict[int, Accepted | Exception]
 """The results of envelopes, by position."""
 
 _HOLDER_COLUMNS = ("state", "attempt", "version", "first_version", "fingerprint", "key_expires_at")
-_REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch", "dispatched_by")
-"""The fields through which a dispatch can affect more than its own row."""
 
 
 def _equivalence_key(new: NewRun) -> object:
@@ -156,14 +154,11 @@ class _Result:
 
 
 class Admission:
-    """The policy that resolves each envelope to a new or an existing run."""
+    """The rules that resolve each envelope to a new or an existing run."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
         self._step_keys = StepKeys(context)
-
-    def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
-        return any(any(_REFERENCES(envelope)) for envelope in envelopes)
 
     def is_needed_without_conflict(self, envelope: Envelope) -> bool:
         if envelope.idempotency_key and (has_content_key(envelope) or len(self._context.jobs.names(envelope.job)) > 1):
