@@ -19,7 +19,7 @@ from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
-from actorjobs._store.records import AuditEntry
+from actorjobs._store.reports import AuditEntry
 from actorjobs._support.text import plural
 from actorjobs._support.validation import check_integer
 from actorjobs.errors import ActorJobsError, InvalidOption

@@ -10,7 +10,7 @@ from typing_extensions import Unpack
 from actorjobs._admin.filters import Criteria, authorize_filter
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Run
-from actorjobs._store.records import ErrorGroup
+from actorjobs._store.reports import ErrorGroup
 from actorjobs.errors import RunNotFound
 
 

@@ -10,7 +10,7 @@ from actorjobs._admin.filters import check_strings
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule, check_setting, override_rule
 from actorjobs._jobs.partitions import DYNAMIC, limit_key, limit_name
-from actorjobs._store.records import LimitUsage
+from actorjobs._store.reports import LimitUsage
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer

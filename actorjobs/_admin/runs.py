@@ -68,7 +68,8 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.records import RunCounts, RunPage, RunSummary
+from actorjobs._store.records import RunSummary
+from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.workflows.inbox import Delivery, Message
 from actorjobs._store.workflows.rewind import ReplayRefused
 from actorjobs._support.clock import seconds

@@ -15,7 +15,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.declare.schedule import Schedule, schedule_meta
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._store.records import ScheduleInfo
+from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
 from actorjobs._worker.scheduler import report_missed_ticks
 from actorjobs.errors import InvalidOption, UnknownSchedule

@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._store import Store
-from actorjobs._store.records import Backlog, QueueCounts, QueueInfo
+from actorjobs._store.records import QueueInfo
+from actorjobs._store.reports import Backlog, QueueCounts
 
 Counts = TypeVar("Counts", QueueCounts, QueueInfo)
 

@@ -88,6 +88,7 @@ class _RootGroup(TyperGroup):
         with self._use_summaries():
             _hide_flag_types(self, ctx)
             super().format_help(ctx, formatter)
+        _freeze_imports(ctx)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
         with self._use_summaries():
@@ -102,6 +103,12 @@ class _RootGroup(TyperGroup):
             yield
         finally:
             self.commands = commands
+
+
+def _freeze_imports(ctx: typer.Context) -> None:
+    """Skip garbage collection of the imported modules at exit, if the CLI owns the process."""
+    if ctx.obj and ctx.obj["owns_process"]:
+        gc.freeze()
 
 
 def _hide_flag_types(command: Any, ctx: Any) -> None:
@@ -138,8 +145,7 @@ def _prepare_process(
     ] = False,
 ) -> None:
     """Prepare to run the subcommand, which has just been imported."""
-    if ctx.obj and ctx.obj["owns_process"]:
-        gc.freeze()  # Skip garbage collection of the imported modules at exit.
+    _freeze_imports(ctx)
     # The AMQP drivers log each lost connection several times. The broker already logs it once, without tracebacks.
     for driver in ("aiormq", "aio_pika"):
         logging.getLogger(driver).setLevel(logging.CRITICAL)

@@ -13,7 +13,7 @@ from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
 from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
-from actorjobs._store.records import ScheduleInfo, WorkerInfo
+from actorjobs._store.reports import ScheduleInfo, WorkerInfo
 from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")

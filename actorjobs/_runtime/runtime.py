@@ -450,7 +450,8 @@ class Runtime(DispatchMixin, Dispatcher):
         if self._options.has_harness:  # A test has started the application's lifespan inside the harness.
             yield self
             return
-        preload("_admin", "_store", "_worker.journal")  # An import on first use would block a server's requests.
+        # An import on first use would block a server's requests.
+        preload("_admin", "_jobs", "_store", "_worker.journal")
         open_runtime = self.open if embed else self._connect
         retry_task: asyncio.Task[None] | None = None
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from actorjobs._runtime.runtime import Runtime, get_definitions
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 
 
 class JobLabels:

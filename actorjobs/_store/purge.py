@@ -36,7 +36,7 @@ from actorjobs._store.admin.bulk_operations import OPERATION_RETENTION
 from actorjobs._store.context import RUN_DETAILS, StoreContext, delete_runs
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
-from actorjobs._store.records import PurgeResult
+from actorjobs._store.reports import PurgeResult
 from actorjobs._store.schema import tables
 from actorjobs._store.schema.bulk import delete_among, delete_rows
 from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed

@@ -1,16 +1,15 @@
-"""The records that the store returns for workers, queues, schedules and runs."""
+"""The records that the store returns for workers, queues and runs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.lease import DEFAULT_LEASE
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState
+from actorjobs._model.run import Envelope, Observation, Run, RunState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,54 +66,6 @@ class WorkerMetadata:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerInfo:
-    """A worker process and its lease.
-
-    The worker owns the runs that it has claimed for as long as it renews the lease.
-
-    Attributes:
-        id: The ID of the worker.
-        host: The name of the worker's host.
-        boot_id: An identifier of the host's current boot.
-        pid: The process ID.
-        lock_path: The path of the worker's lock file, if it has one.
-        started_at: The time when the worker registered.
-        last_heartbeat_at: The time of the last heartbeat.
-        is_dead: Whether the worker has been declared dead.
-        blocking_run_id: The ID of the run that is blocking the event loop, if any.
-        loop_lag: The longest event loop delay between the last two heartbeats, in
-            seconds.
-        lease: The seconds without a heartbeat after which the worker may be declared
-            dead.
-        is_draining: Whether the worker is shutting down and waiting for its handlers.
-        metadata: The worker's jobs, queues and health.
-    """
-
-    id: str
-    host: str
-    boot_id: str
-    pid: int
-    lock_path: str | None = None
-    started_at: datetime | None = None
-    last_heartbeat_at: datetime | None = None
-    is_dead: bool = False
-    blocking_run_id: str | None = None
-    loop_lag: float = 0.0
-    lease: float = DEFAULT_LEASE
-    is_draining: bool = False
-    metadata: WorkerMetadata | None = None
-
-
-def active_metadata(workers: Iterable[WorkerInfo], queue: str) -> list[WorkerMetadata]:
-    """Return the metadata of the active workers that consume the queue."""
-    return [
-        worker.metadata
-        for worker in workers
-        if not worker.is_dead and worker.metadata and queue in worker.metadata.queues
-    ]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class QueueInfo:
     """A queue with its operator settings and run counts.
 
@@ -145,39 +96,6 @@ class QueueInfo:
     unrecorded: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueCounts:
-    """The run counts of one queue.
-
-    Attributes:
-        ready: The number of waiting runs that are due.
-        oldest_age: The time since the oldest ready run became due, in seconds.
-        scheduled: The number of scheduled runs that are not due yet.
-        retrying: The number of retrying runs that are not due yet.
-        running: The number of running runs.
-        dead_lettered: The number of dead-lettered runs.
-        ready_retries: The number of ready runs that are retries.
-        unrecorded: The estimated number of messages in RabbitMQ that no run accounts
-            for. See `QueueInfo`.
-    """
-
-    ready: int = 0
-    oldest_age: float = 0.0
-    scheduled: int = 0
-    retrying: int = 0
-    running: int = 0
-    dead_lettered: int = 0
-    ready_retries: int = 0
-    unrecorded: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Backlog:
-    """The run counts of a store, by queue."""
-
-    queues: Mapping[str, QueueCounts] = field(default_factory=dict[str, QueueCounts])
-
-
 @dataclass(slots=True, kw_only=True)
 class AttemptStats:
     """The attempts of one job on one queue that finished in a given minute or hour.
@@ -199,201 +117,6 @@ class AttemptStats:
     failed: int = 0
     dead_lettered: int = 0
     within: list[int]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BacklogSample:
-    """The number of due runs in a queue during the minute that starts at `at`."""
-
-    at: datetime
-    queue: str
-    waiting: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ErrorGroup:
-    """A group of failing runs whose last errors have the same cause.
-
-    Attributes:
-        id: The ID of the group. Pass it as the `error` criterion to select the runs.
-        job: The name of the job.
-        error: The last error of the example run.
-        dead_lettered: The number of dead-lettered runs in the group.
-        retrying: The number of retrying runs in the group.
-        first_at: The time when the oldest run first failed.
-        last_at: The time when the newest run last failed.
-        example: The ID of the newest run.
-        remedy: The suggested way to recover the dead letters. It is `"retry"` if the
-            example run has durable steps, which a replay would repeat, and `"replay"`
-            if it has none or has compensated.
-    """
-
-    id: str
-    job: str
-    error: ErrorInfo
-    dead_lettered: int
-    retrying: int
-    first_at: datetime
-    last_at: datetime
-    example: str
-    remedy: str = "replay"
-
-    @property
-    def location(self) -> str | None:
-        """The source location of the error, such as `"shop/mail.py:52"`, if known."""
-        return self.error.location
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AuditEntry:
-    """An entry in the audit log.
-
-    Attributes:
-        id: The ID of the entry, which increases over time and serves as a cursor.
-        at: The time when the entry was written.
-        principal: The user or service that performed the action. Defaults to `"code"`.
-        via: The interface that was used: `"dashboard"`, `"api"`, `"cli"` or `"code"`.
-        action: The action, such as `"cancel"` or `"pause"`.
-        target: A description of the object of the action, such as `"queue emails"`.
-        runs: The number of runs affected, if known.
-        reason: The reason given, if any.
-        tenant: The tenant affected, if known.
-    """
-
-    id: int
-    at: datetime
-    principal: str
-    via: str
-    action: str
-    target: str
-    runs: int | None
-    reason: str | None
-    tenant: str | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Operation:
-    """A bulk operation that was started from the dashboard or the admin API.
-
-    Attributes:
-        id: The ID of the operation.
-        action: The action that is applied to each run.
-        target: A description of the selected runs.
-        scope: The access scope of the user who started the operation.
-        runs: The number of changed runs, or `None` until the operation finishes.
-        processed: The number of runs processed so far.
-        total: The number of runs to process, or 0 until it is known.
-        skipped: The number of runs skipped because they changed concurrently.
-        failed: The error messages of the first few failures, by run ID.
-        error: The reason why the operation stopped early, if it did.
-        stopped_by: The principal who requested a stop, if any.
-        ended_at: The time when the operation finished.
-    """
-
-    id: int
-    action: str
-    target: str
-    scope: str
-    runs: int | None
-    processed: int
-    total: int
-    skipped: int
-    failed: Mapping[str, str]
-    error: str | None
-    stopped_by: str | None
-    ended_at: datetime | None
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the operation has completed or stopped early."""
-        return self.ended_at is not None or self.error is not None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScheduleInfo:
-    """A stored schedule and its current status.
-
-    Attributes:
-        name: The name of the schedule.
-        job: The name of the job to dispatch.
-        queue: The queue of the dispatched runs.
-        tenant: The tenant of the dispatched runs, if any.
-        payload: The payload of the dispatched runs, as JSON data.
-        cron: The cron expression, or `None` for an interval schedule.
-        tz: The time zone in which `cron` is evaluated.
-        every: The interval in seconds, or `None` for a cron schedule.
-        misfire: The policy for missed ticks. See `Schedule`.
-        overlap: The policy for a tick that occurs while the previous run is unfinished.
-            See `Schedule`.
-        jitter: The maximum random delay per run, in seconds.
-        next_at: The time of the next tick, or `None` while the schedule is paused.
-        is_paused: Whether the schedule is paused.
-        reason: The reason given for the pause, if any.
-        is_declared: Whether an application declares the schedule in code. If so, only
-            that application's workers dispatch its runs.
-        has_worker: `False` if the schedule is declared in code but no active worker
-            declares it. Such a schedule dispatches no runs.
-        last_tick_at: The scheduled time of the last run.
-        last_run: The ID of the last run.
-        missed: The number of ticks that did not produce a run.
-        last_error: The reason why the current tick cannot dispatch its run, if any.
-    """
-
-    name: str
-    job: str
-    queue: str
-    tenant: str | None = None
-    payload: Any = None
-    cron: str | None = None
-    tz: str = "UTC"
-    every: float | None = None
-    misfire: str = "one"
-    overlap: str = "allow"
-    jitter: float = 0.0
-    next_at: datetime | None = None
-    is_paused: bool = False
-    reason: str | None = None
-    is_declared: bool = False
-    has_worker: bool = True
-    last_tick_at: datetime | None = None
-    last_run: str | None = None
-    missed: int = 0
-    last_error: str | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DueSchedules:
-    """The schedules that have a due tick.
-
-    Attributes:
-        names: Whether each due schedule is declared in code, by name.
-        next_due: The seconds until the next tick of any other schedule, or `None` if
-            there is none.
-    """
-
-    names: Mapping[str, bool]
-    next_due: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TickResult:
-    """The result of processing schedule ticks in one transaction.
-
-    Attributes:
-        runs: The envelopes of the new runs.
-        results: The dispatch result for each envelope.
-        canceled: The runs that were canceled in favor of the new runs.
-        missed: The number of ticks that did not produce a run, by schedule name.
-        templates: The stored envelope of each schedule in `missed`, by schedule name.
-        errors: The new errors, by schedule name.
-    """
-
-    runs: Sequence[Envelope] = ()
-    results: Sequence[Accepted] = ()
-    canceled: Sequence[RunSummary] = ()
-    missed: Mapping[str, int] = field(default_factory=dict[str, int])
-    templates: Mapping[str, Envelope] = field(default_factory=dict[str, Envelope])
-    errors: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 SOON_SECONDS = 2.0
@@ -446,51 +169,6 @@ class Notification(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunPage:
-    """One page of runs, which supports iteration, indexing and `len()`.
-
-    Each search is time-limited, so a page can be short or empty even though more runs
-    match. Only a `cursor` of `None` marks the last page.
-
-    Attributes:
-        runs: The runs on this page.
-        cursor: The cursor to pass to `Runs.list` for the next page, or `None` if this
-            is the last page.
-    """
-
-    runs: Sequence[Run]
-    cursor: str | None = None
-
-    def __iter__(self) -> Iterator[Run]:
-        return iter(self.runs)
-
-    def __len__(self) -> int:
-        return len(self.runs)
-
-    def __getitem__(self, index: int) -> Run:
-        return self.runs[index]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunCounts:
-    """Counts of the matching runs, with each mapping sorted from largest to smallest.
-
-    Attributes:
-        states: The counts by state.
-        queues: The counts by queue.
-        jobs: The counts by job.
-        tenants: The counts by tenant. Runs without a tenant are omitted.
-        is_exact: `False` if only the newest runs were counted.
-    """
-
-    states: Mapping[str, int]
-    queues: Mapping[str, int]
-    jobs: Mapping[str, int]
-    tenants: Mapping[str, int]
-    is_exact: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
     """A compact snapshot of a run, compared between polls to detect changes."""
 
@@ -522,14 +200,6 @@ def to_observation(run: Run | RunSummary, event: str, at: datetime, detail: dict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PurgeResult:
-    """The number of rows that a purge deleted, and whether more may remain."""
-
-    deleted: int
-    has_more: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class UnblockResult:
     """The result of unblocking dependent runs.
 
@@ -553,67 +223,3 @@ class UnblockResult:
     batches: Sequence[str] = ()
     has_more: bool = False
     deferred: Sequence[str] = field(default=(), compare=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Dependency:
-    """A run or a batch that a run depends on.
-
-    `name` is the job name or the batch name. Both `name` and `state` are `None` if the
-    dependency has been deleted.
-    """
-
-    run_id: str
-    depends_on_id: str
-    is_batch: bool
-    name: str | None
-    state: str | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BatchFlow:
-    """An outline of a batch's runs and callbacks.
-
-    Attributes:
-        runs: The first runs in dispatch order, as `(job, state)` pairs.
-        callbacks: The jobs of the callbacks that have not been dispatched yet, under
-            the keys `then`, `catch` and `finally`.
-    """
-
-    runs: Sequence[tuple[str, str]]
-    callbacks: Mapping[str, Sequence[str]]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LimitSetting:
-    """An operator's override for one limit key, or for all keys with a given name."""
-
-    key: str
-    rule: Rule
-    reason: str | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LimitUsage:
-    """A limit and its current usage.
-
-    Attributes:
-        key: The limit key, such as `"crm-api"` or `"customer_id=42"`.
-        rule: The limits in effect, including any overrides.
-        is_full: Whether the limit currently prevents runs from starting.
-        available_at: For a full limit, the earliest time when the next run can start,
-            or `None` if that does not depend on time, as with a concurrency limit.
-        running: The number of running runs with this key.
-        waiting: The number of due runs with this key.
-        is_set: Whether an operator has overridden the limit.
-        reason: The reason given for the override, if any.
-    """
-
-    key: str
-    rule: Rule
-    is_full: bool
-    available_at: datetime | None
-    running: int
-    waiting: int
-    is_set: bool
-    reason: str | None = None

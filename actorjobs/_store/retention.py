@@ -16,7 +16,8 @@ from actorjobs._store.context import (
     writes,
 )
 from actorjobs._store.purge import Periods, Purger
-from actorjobs._store.records import PurgeResult, RunSummary
+from actorjobs._store.records import RunSummary
+from actorjobs._store.reports import PurgeResult
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import (
     WAITING_SQL,

@@ -24,7 +24,8 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.limits.overrides import load_settings
-from actorjobs._store.records import DueSchedules, RunSummary, ScheduleInfo, TickResult, WorkerMetadata
+from actorjobs._store.records import RunSummary, WorkerMetadata
+from actorjobs._store.reports import DueSchedules, ScheduleInfo, TickResult
 from actorjobs._store.schema.bulk import update_rows
 from actorjobs._store.schema.tables import runs, schedules, workers
 from actorjobs._store.sql.rows import (

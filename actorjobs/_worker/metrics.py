@@ -19,7 +19,7 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store import Store
 from actorjobs._store.purge import Periods
-from actorjobs._store.records import Backlog
+from actorjobs._store.reports import Backlog
 from actorjobs._tasks import Background, Periodic
 from actorjobs._worker.maintenance.retention import RETENTION_INTERVAL
 from actorjobs._worker.maintenance.task import MaintenanceTask

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Envelope, Observation, RunState
-from actorjobs._store.records import TickResult
+from actorjobs._store.reports import TickResult
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.task import MaintenanceTask

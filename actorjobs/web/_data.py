@@ -14,15 +14,8 @@ from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._model.run import BatchInfo, Run
 from actorjobs._runtime.runtime import Runtime, get_session, get_store
 from actorjobs._runtime.titles import JobLabels
-from actorjobs._store.records import (
-    AttemptStats,
-    Backlog,
-    ErrorGroup,
-    Operation,
-    QueueInfo,
-    ScheduleInfo,
-    WorkerInfo,
-)
+from actorjobs._store.records import AttemptStats, QueueInfo
+from actorjobs._store.reports import Backlog, ErrorGroup, Operation, ScheduleInfo, WorkerInfo
 from actorjobs._store.search.statistics import HOUR
 from actorjobs.errors import (
     ActorJobsError,

@@ -12,7 +12,8 @@ from actorjobs._admin.diagnostics.doctor import diagnose
 from actorjobs._admin.diagnostics.explain import MAX_RUNS_AHEAD, RunSnapshot, explain, get_status, load_snapshot
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.run import Envelope, ErrorInfo, Run, RunState
-from actorjobs._store.records import LimitUsage, QueueInfo, WorkerInfo, WorkerMetadata
+from actorjobs._store.records import QueueInfo, WorkerMetadata
+from actorjobs._store.reports import LimitUsage, WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.support import EVERYTHING, JOB, QUEUE, accepted, envelope, noted, statements, take
 from tests.store.databases import Stores, write_limit

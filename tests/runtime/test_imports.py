@@ -187,8 +187,10 @@ def test_client_imports_neither_the_worker_nor_the_admin_api(sqlite_url: str) ->
         "actorjobs._admin",
         "actorjobs._engine.attempt",
         "actorjobs._isolation.bootstrap",
+        "actorjobs._jobs.durable",
         "actorjobs._store.admin",
         "actorjobs._store.limits.claims",
+        "actorjobs._store.workflows",
         "actorjobs._worker.recovery",
         "sqlalchemy.orm",
     }

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.run import Envelope
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes
 from tests.store.conformance.support import taken

@@ -24,7 +24,7 @@ from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._worker.maintenance.rescue import Reconciler, rescue
 from actorjobs._worker.recovery import loop_monitor
 from actorjobs._worker.recovery.detector import FailureDetector

@@ -28,7 +28,8 @@ from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, R
 from actorjobs._store import Store
 from actorjobs._store.limits.ordering import Head
 from actorjobs._store.limits.positions import OrderStatus
-from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
+from actorjobs._store.records import QueueInfo
+from actorjobs._store.reports import Dependency, LimitUsage, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._store.workflows.dependencies import INCOMPATIBLE_INPUT_PREFIX
 from actorjobs._support.text import plural

@@ -10,7 +10,8 @@ from actorjobs._admin.diagnostics.explain import load_workers
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_list
 from actorjobs._runtime.runtime import Runtime, get_store
-from actorjobs._store.records import WorkerInfo, WorkerMetadata
+from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.reports import WorkerInfo
 
 app = typer.Typer(no_args_is_help=True)
 

@@ -12,7 +12,7 @@ from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._runtime.runtime import Runtime
-from actorjobs._store.records import AuditEntry
+from actorjobs._store.reports import AuditEntry
 from actorjobs._support.text import plural
 
 app = typer.Typer(no_args_is_help=True)

@@ -13,7 +13,7 @@ from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.manage.runs import replay_one
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._cli.selection import Selection
-from actorjobs._store.records import ErrorGroup
+from actorjobs._store.reports import ErrorGroup
 from actorjobs._support.text import plural
 
 app = typer.Typer(no_args_is_help=True)

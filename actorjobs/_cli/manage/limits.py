@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_line, print_list
-from actorjobs._store.records import LimitUsage
+from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(no_args_is_help=True)

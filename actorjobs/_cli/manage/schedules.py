@@ -14,7 +14,7 @@ from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._model.cron import Cron, load_zone
 from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._runtime.runtime import Runtime
-from actorjobs._store.records import ScheduleInfo
+from actorjobs._store.reports import ScheduleInfo
 
 app = typer.Typer(no_args_is_help=True)
 

@@ -20,7 +20,7 @@ from actorjobs._jobs.partitions import limit_key
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import Runtime, get_session, get_store
-from actorjobs._store.records import LimitUsage
+from actorjobs._store.reports import LimitUsage
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 

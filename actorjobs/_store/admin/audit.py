@@ -15,7 +15,7 @@ from sqlalchemy import Connection, delete, insert, select
 from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
-from actorjobs._store.records import AuditEntry
+from actorjobs._store.reports import AuditEntry
 from actorjobs._store.schema.tables import audit_log
 from actorjobs._store.sql.rows import sanitize_row
 from actorjobs._store.user_transactions import UserTransactions

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, insert, select, update
 from actorjobs._codec import encode
 from actorjobs._store.admin.audit import truncate_name
 from actorjobs._store.context import Repository, reads, sanitize_text, writes
-from actorjobs._store.records import Operation
+from actorjobs._store.reports import Operation
 from actorjobs._store.schema.tables import operations
 from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
 from actorjobs._support.text import plural

@@ -26,7 +26,8 @@ from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
-from actorjobs._store.records import RunCounts, RunPage, RunSummary
+from actorjobs._store.records import RunSummary
+from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,

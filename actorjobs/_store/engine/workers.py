@@ -10,7 +10,8 @@ from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null
 
 from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE
 from actorjobs._store.context import Repository, reads, writes
-from actorjobs._store.records import WorkerInfo, WorkerMetadata
+from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.schema.columns import MICROSECOND
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
 from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row

@@ -22,7 +22,7 @@ from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
 from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.limits.upcast_keys import UpcastKeys
-from actorjobs._store.records import LimitSetting, LimitUsage
+from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,

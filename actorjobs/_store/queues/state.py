@@ -29,7 +29,8 @@ from actorjobs._model.run import RunState
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text
 from actorjobs._store.limits.overrides import row_to_setting
 from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot, build_poll_query
-from actorjobs._store.records import SOON_SECONDS, Backlog, PollResult, QueueCounts, QueueInfo
+from actorjobs._store.records import SOON_SECONDS, PollResult, QueueInfo
+from actorjobs._store.reports import Backlog, QueueCounts
 from actorjobs._store.schema.columns import force_index, to_micros
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
 from actorjobs._store.sql.rows import Row, sanitize_row

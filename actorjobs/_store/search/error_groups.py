@@ -11,7 +11,7 @@ from sqlalchemy import Connection, func, select
 from actorjobs._model.journal import Entry, decide_recovery
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
-from actorjobs._store.records import ErrorGroup
+from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import build_condition

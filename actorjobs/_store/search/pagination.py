@@ -21,7 +21,7 @@ from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.records import RunCounts, RunPage
+from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.schema.columns import id_ends_with, max_id, min_id
 from actorjobs._store.schema.comparison import list_indexes
 from actorjobs._store.schema.tables import (

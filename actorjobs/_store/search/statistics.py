@@ -13,7 +13,8 @@ from typing import Any
 from sqlalchemy import Connection, select
 
 from actorjobs._store.context import Repository, reads, writes
-from actorjobs._store.records import AttemptStats, BacklogSample
+from actorjobs._store.records import AttemptStats
+from actorjobs._store.reports import BacklogSample
 from actorjobs._store.schema.tables import DURATION_BUCKETS, backlog, statistics
 from actorjobs._store.sql.rows import sanitize_row
 

@@ -56,7 +56,7 @@ from actorjobs._model.run import (
 )
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.limits.positions import POSITION, is_holding
-from actorjobs._store.records import BatchFlow
+from actorjobs._store.reports import BatchFlow
 from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
 from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_text, is_found, unindexed
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs

@@ -25,7 +25,8 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
-from actorjobs._store.records import Dependency, RunSummary, UnblockResult
+from actorjobs._store.records import RunSummary, UnblockResult
+from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import fetch_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs

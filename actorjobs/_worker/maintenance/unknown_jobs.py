@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
-from actorjobs._store.records import active_metadata
+from actorjobs._store.reports import active_metadata
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")

@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from actorjobs._model.lease import LockState
 from actorjobs._model.run import new_id
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._support import platform
 
 MAX_STALE_LOCKS = 500

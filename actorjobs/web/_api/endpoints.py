@@ -21,7 +21,8 @@ from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs._runtime.runtime import get_definitions, get_store
-from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts, ScheduleInfo
+from actorjobs._store.records import QueueInfo
+from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
 from actorjobs.web._actions import parse_due_time

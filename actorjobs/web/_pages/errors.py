@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from actorjobs._model.run import Run
 from actorjobs._runtime.runtime import get_store
-from actorjobs._store.records import ErrorGroup
+from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.search.error_groups import HALF_AN_HOUR
 from actorjobs._store.search.statistics import bucket_starts
 from actorjobs.web._pages.run_table import build_rows

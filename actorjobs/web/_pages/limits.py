@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from actorjobs._store.records import LimitUsage
+from actorjobs._store.reports import LimitUsage
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._request import RequestContext

@@ -14,7 +14,8 @@ from actorjobs._admin.diagnostics.explain import first_line, format_duration
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import get_store
 from actorjobs._runtime.titles import JobLabels
-from actorjobs._store.records import AttemptStats, AuditEntry, ErrorGroup, QueueCounts, QueueInfo, active_metadata
+from actorjobs._store.records import AttemptStats, QueueInfo
+from actorjobs._store.reports import AuditEntry, ErrorGroup, QueueCounts, active_metadata
 from actorjobs._store.search.statistics import MINUTE, bucket_starts
 from actorjobs.web._auth.permissions import Permission
 from actorjobs.web._pages.errors import load_error_groups

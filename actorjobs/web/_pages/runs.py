@@ -20,7 +20,7 @@ from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
 from actorjobs._model.journal import Recovery
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._runtime.runtime import get_definitions, get_session, get_store
-from actorjobs._store.records import RunCounts, RunPage
+from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.web import _actions as actions

@@ -6,7 +6,7 @@ import pytest
 
 from actorjobs._model.run import RunState
 from actorjobs._store import Store
-from actorjobs._store.records import Backlog, QueueCounts
+from actorjobs._store.reports import Backlog, QueueCounts
 from tests.store.conformance.support import (
     QUEUE,
     StoreFixtures,

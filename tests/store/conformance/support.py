@@ -21,7 +21,7 @@ from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import Accepted, Envelope, Outcome, Run, RunFilter, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._support.clock import Clock, VirtualClock
 
 JOB = "suite:job"

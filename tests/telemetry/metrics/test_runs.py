@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 import actorjobs as aj
 from actorjobs._engine import executor
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._store.records import WorkerInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._metrics.catalog import LONG_SECONDS, METRICS, SECONDS
 from tests.telemetry.support.measured import Measured

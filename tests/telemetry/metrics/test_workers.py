@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._store.records import Backlog, WorkerInfo
+from actorjobs._store.reports import Backlog, WorkerInfo
 from actorjobs._worker import metrics as worker_metrics
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.status import WorkerStatus

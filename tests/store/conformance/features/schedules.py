@@ -13,7 +13,7 @@ import pytest
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Run, RunState
 from actorjobs._store import Store
-from actorjobs._store.records import ScheduleInfo, TickResult
+from actorjobs._store.reports import ScheduleInfo, TickResult
 from actorjobs._store.schedules import build_declaration
 from actorjobs._support.clock import Clock
 from actorjobs.errors import UnknownSchedule
