@@ -11,7 +11,8 @@ from threading import RLock
 
 HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry")
 """The modules that a handler may need, even in a child process."""
-WORKER_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_engine", "_runtime", "_store", "_worker")
+CLIENT_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_runtime", "_store", "_worker.journal")
+WORKER_MODULES = (*CLIENT_MODULES, "_engine", "_worker")
 
 _DRIVER_PACKAGES = ("_brokers.rabbitmq", "_store.backends")
 """The packages with optional dependencies. Opening a runtime imports what it needs."""

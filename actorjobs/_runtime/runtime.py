@@ -20,7 +20,7 @@ from typing_extensions import Unpack
 from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import check_envelope
-from actorjobs._imports import WORKER_MODULES, preload
+from actorjobs._imports import CLIENT_MODULES, WORKER_MODULES, preload
 from actorjobs._isolation.child_guard import forbid_runtime_in_child
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
@@ -450,8 +450,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if self._options.has_harness:  # A test has started the application's lifespan inside the harness.
             yield self
             return
-        # An import on first use would block a server's requests.
-        preload("_admin", "_jobs", "_store", "_worker.journal")
+        preload(*CLIENT_MODULES)  # An import on first use would block a server's requests.
         open_runtime = self.open if embed else self._connect
         retry_task: asyncio.Task[None] | None = None
         try:

@@ -37,6 +37,8 @@ for module, names in missing.items():
 
 import actorjobs as aj
 import actorjobs._cli.app, actorjobs._isolation.child.main, actorjobs._isolation.parent.pool, actorjobs.testing.plugin
+import typer.main
+list(typer.main.get_command(actorjobs._cli.app.app).commands.values())  # Import every command.
 
 @aj.job("greet")
 def greet(name: str) -> str:

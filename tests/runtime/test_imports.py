@@ -80,7 +80,7 @@ def limited() -> None:
 @aj.job("isolated", isolation="process")
 def isolated() -> None:
     forbid_imports()
-    for name in set(aj.__all__) - {"BulkResult", "Explanation", "Producer", "Runtime"}:
+    for name in aj.__all__:
         getattr(aj, name)
 
 @aj.job("durable")

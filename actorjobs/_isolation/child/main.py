@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from actorjobs import _codec as codec
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
-from actorjobs._imports import HANDLER_MODULES, preload
+from actorjobs._imports import CLIENT_MODULES, HANDLER_MODULES, preload
 from actorjobs._isolation import child_guard
 from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests
@@ -360,5 +360,7 @@ def import_application(setup: Message) -> Any:
     for path in setup["handlers"]:
         import_object(path)
     factory = None if setup["context"] is None else import_object(setup["context"])
+    if "actorjobs._runtime.runtime" in sys.modules:  # Handlers may use the store, as they do with Django.
+        preload(*CLIENT_MODULES)
     child_guard.finish_imports()
     return factory
