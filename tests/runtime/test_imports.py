@@ -63,6 +63,15 @@ from actorjobs.integrations.django._tasks.api import task_backends
 task_backends["default"]
 """
 
+DJANGO_SETTINGS = """
+import os
+
+INSTALLED_APPS = ["actorjobs.integrations.django"]
+NAME = os.environ["ACTORJOBS_STORE_URL"].removeprefix("sqlite:///")
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": NAME}}
+ACTORJOBS = {"jobs": ["shop"]}
+"""
+
 WORKER = """
 import asyncio, os, sys
 import actorjobs as aj
@@ -104,7 +113,10 @@ async def exercise() -> None:
     await runtime.perform_envelope(durable.envelope())
     print("Exercised", flush=True)
 
-runtime = aj.Runtime(jobs=[limited, isolated, durable, exercise])
+if "django" in sys.modules:
+    from actorjobs.integrations.django.runtime import runtime
+else:
+    runtime = aj.Runtime(jobs=[limited, isolated, durable, exercise])
 
 async def embed(run_id):
     async with runtime:
@@ -204,7 +216,7 @@ def test_web_server_imports_the_admin_api_at_startup(sqlite_url: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["embedded", "--processes=1", "--processes=2"])
+@pytest.mark.parametrize("mode", ["embedded", "single", "supervised", "django"])
 def test_worker_imports_nothing_after_it_forks_or_takes_work(mode: str, sqlite_url: str, tmp_path: Path) -> None:
     @aj.job("exercise", retry=aj.Retry(1))
     async def exercise() -> None: ...
@@ -212,8 +224,13 @@ def test_worker_imports_nothing_after_it_forks_or_takes_work(mode: str, sqlite_u
     with aj.Runtime(store=sqlite_url, jobs=[exercise]).client_sync():
         run = exercise.dispatch_sync()
     (tmp_path / "shop.py").write_text(WORKER)
-    embedded = ["-c", f"import asyncio, shop; asyncio.run(shop.embed({run.id!r}))"]
-    arguments = embedded if mode == "embedded" else ["-m", "actorjobs", "worker", "shop:runtime", "--burst", mode]
+    (tmp_path / "settings.py").write_text(DJANGO_SETTINGS)
+    arguments = {
+        "embedded": ["-c", f"import asyncio, shop; asyncio.run(shop.embed({run.id!r}))"],
+        "single": ["-m", "actorjobs", "worker", "shop:runtime", "--burst"],
+        "supervised": ["-m", "actorjobs", "worker", "shop:runtime", "--burst", "--processes=2"],
+        "django": ["-m", "django", "actorjobs", "worker", "--burst", "--settings=settings"],
+    }[mode]
     output = subprocess.check_output(
         [sys.executable, *arguments], cwd=tmp_path, env=os.environ | {"ACTORJOBS_STORE_URL": sqlite_url}, text=True
     )

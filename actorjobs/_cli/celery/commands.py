@@ -16,6 +16,7 @@ from actorjobs._cli.app_loader import add_cwd_to_path, get_service_name, import_
 from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.output import print_line
 from actorjobs._cli.scaffold.files import write_new
+from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support import platform
 from actorjobs._support.text import plural
@@ -130,5 +131,6 @@ async def _serve(runtime: Runtime, bridge: AbstractAsyncContextManager[object], 
     """Keep the bridge open until a signal arrives."""
     stop = asyncio.Event()
     platform.on_stop_signal(stop.set)
+    preload(*CLIENT_MODULES)
     async with configure(service_name=service_name), runtime.client(), bridge:
         await stop.wait()

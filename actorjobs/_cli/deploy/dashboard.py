@@ -20,6 +20,7 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any, load_object
 from actorjobs._cli.connection import AppOption, system_user
 from actorjobs._cli.output import print_line
+from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
@@ -135,6 +136,7 @@ async def serve(
     with _listen(host, port) as socket:
         url_host = f"[{host}]" if ":" in host else host
         port = socket.getsockname()[1]
+        preload(*CLIENT_MODULES)
         async with nullcontext() if runtime.is_open else runtime.client():
             print_line(f"Dashboard for {runtime.store.url} at http://{url_host}:{port}{root_path}/{start}")
             for number in platform.STOP_SIGNALS:
