@@ -219,7 +219,7 @@ def result(system: System, size: Size) -> Turns:
         return time.monotonic() - started_at
 
     random = Random(1)
-    commands = {"alone": "result", "beside a slow run": "result_beside_slow_run"}
+    commands = {"alone": "result", "alongside a slow run": "result_with_slow_run"}
     with deploy(system, POSTGRESQL) as deployment:
         worker = deployment.start_worker()
         clients = {label: deployment.start(command) for label, command in commands.items()}

@@ -422,7 +422,7 @@ def unindexed(*conditions: ColumnElement[bool]) -> ColumnElement[bool]:
     return func.coalesce(and_(*conditions), false())
 
 
-def force_index(query: Select[Any], table: FromClause, index: str) -> Select[Any]:
+def force_index(query: Select[*tuple[Any, ...]], table: FromClause, index: str) -> Select[Any]:
     """Make a query use an index on MySQL and MariaDB.
 
     InnoDB locks every entry that it scans. Its statistics also count NULL as one value,

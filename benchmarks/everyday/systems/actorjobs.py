@@ -56,7 +56,7 @@ async def result() -> None:
         await application.serve_async(_get_result)
 
 
-async def result_beside_slow_run() -> None:
+async def result_with_slow_run() -> None:
     async with runtime.client():
         slow = await job.options(delay=_HOUR).dispatch(-1, PAYLOAD)
         waiting = asyncio.create_task(slow.result())

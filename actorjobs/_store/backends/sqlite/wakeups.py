@@ -4,7 +4,7 @@ Each worker binds a datagram socket in a directory next to the file. A process t
 written to the file sends a signal to each socket. A signal is only a hint: without it,
 a worker finds the run with its next poll.
 
-A signal with a topic wakes one queue at once. Any other commit may concern every queue,
+A signal with a topic wakes one queue immediately. Other commits may concern every queue,
 so workers throttle those signals.
 """
 
