@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
@@ -376,6 +377,17 @@ class RunningAttempt:
         """
         self.survives_lease = True
         self._completion = confirm
+
+    def break_cycles(self) -> None:
+        """Let reference counting free a settled attempt, sparing the garbage collector.
+
+        Afterward, `ctx` is valid only for callers that hold the context, such as a task
+        that has outlived its handler. A supervisor's timers hold only the attempt.
+        """
+        if self._task is not None and self._task.done() and self.supervisor is None:
+            self._task = None
+            self.read_log = None
+            self.ctx = weakref.proxy(self.ctx)
 
     async def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""

@@ -468,6 +468,7 @@ class Pool:
         attempt = self._executor.running.get(claim.run_id)
         if attempt is not None and attempt.claim is claim:
             del self._executor.running[claim.run_id]
+            attempt.break_cycles()
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
             logger.warning("Failed to record the outcome of run %s. The run will be rescued.", claim.run_id)
         if self.load.claimed.get(claim.run_id) == claim.attempt:

@@ -137,7 +137,7 @@ class Supervisor(Protocol):
         ...
 
 
-@dataclass(slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False, repr=False)
 class JobContext(DispatchMixin, Generic[C]):
     """The current attempt of a run, as passed to its handler.
 

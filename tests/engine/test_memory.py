@@ -17,7 +17,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs.errors import LeaseLost
 from tests.conftest import MakeRuntime
+from tests.support.waiting import until
 from tests.worker import isolated_jobs
 
 
@@ -25,7 +27,7 @@ class Held:
     """A stand-in for a large object, such as a download or a data frame."""
 
 
-held: list[weakref.ref[Held]] = []
+held: list[weakref.ref[Any]] = []
 
 
 def hold() -> Held:
@@ -156,6 +158,36 @@ async def test_worker_frees_handler_locals(make_runtime: MakeRuntime, job: Any) 
         for ending in (*ENDINGS, *CYCLIC_ENDINGS):
             await runtime.runs.wait((await job.dispatch(ending)).id, timeout=60)
             await wait_until_freed(ending)
+
+
+@pytest.mark.parametrize("is_async", [True, False], ids=["async def", "def"])
+async def test_settled_attempt_needs_no_garbage_collection(make_runtime: MakeRuntime, is_async: bool) -> None:
+    def track(ctx: aj.JobContext) -> None:
+        held.append(weakref.ref(ctx))
+
+    async def track_on_loop(ctx: aj.JobContext) -> None:
+        track(ctx)
+
+    handler: Any = track_on_loop if is_async else track
+    job: Any = aj.job("memory:context")(handler)
+    async with make_runtime(job):
+        await (await job.dispatch()).result(timeout=60)
+        await wait_until_freed()
+
+
+async def test_context_that_outlives_its_attempt_is_still_fenced(make_runtime: MakeRuntime) -> None:
+    contexts: list[aj.JobContext] = []
+
+    @aj.job("memory:leaked")
+    async def leak(ctx: aj.JobContext) -> None:
+        contexts.append(ctx)
+
+    async with make_runtime(leak) as runtime:
+        await (await leak.dispatch()).result(timeout=60)
+        await until(lambda: runtime.is_idle)
+        with pytest.raises(LeaseLost):
+            async with runtime.store.engine.begin() as connection:
+                await contexts[0].complete_in(connection, None)
 
 
 @async_and_sync

@@ -72,6 +72,8 @@ def _log_stuck(queue: str, attempts: Sequence[RunningAttempt]) -> None:
 
 
 def _format_stack(attempt: RunningAttempt) -> str:
+    if attempt.is_finished:
+        return "(finished)"
     if attempt.is_cancelable and not attempt.is_on_loop:
         return "(in a child process)"
     frames = frames_in_thread(attempt.ctx) or list(_walk_await_chain(attempt.coroutine))
