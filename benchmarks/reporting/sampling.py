@@ -37,7 +37,7 @@ DISPATCH, INSERT, PUBLISH, CONSUME, CLAIM, PERFORM, SETTLE, LOOP = STAGES = (
 _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
     (path, frozenset(names.split()), stage)
     for path, names, stage in (
-        ("actorjobs/_brokers/rabbitmq/notifications.py", "put work _publish _wait_until_unblocked", PUBLISH),
+        ("actorjobs/_brokers/rabbitmq/notifications.py", "put work _use_channel _wait_for_batch _publish", PUBLISH),
         ("actorjobs/_brokers/rabbitmq/", "", CONSUME),
         ("actorjobs/_brokers/notifier.py", "notify", PUBLISH),
         ("actorjobs/_brokers/notifier.py", "", CONSUME),

@@ -265,7 +265,8 @@ async def test_old_publishing_channel_is_replaced_and_closed_later(site: Site, m
     for batches in range(1, 5):
         await site.dispatch(30)
         await site.expect(ready=30 * batches, held=0, consumers=0)
-    assert [channel.is_closed for channel in channels] == [True, True, False, False]
+    # The replacement does not wait for the next dispatch.
+    await until(lambda: [channel.is_closed for channel in channels] == [True, True, True, False])
 
 
 async def test_dispatches_to_a_blocked_pool_stay_ready(site: Site) -> None:

@@ -38,7 +38,7 @@ from pamqp.header import ContentHeader
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
-from actorjobs._tasks import Background, start_task
+from actorjobs._tasks import Background, Cancellation, guard_cancellation, start_task
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, TopologyMismatch
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -171,6 +171,24 @@ async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SEC
     raise BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(error)}") from error
 
 
+async def send(work: Awaitable[object]) -> None:
+    """Await a driver call that has no reply, without the task that `call_driver` needs.
+
+    Such a call only queues frames, so canceling it is safe. Use this only in tasks that
+    are canceled when the connection is lost, because the call may then never return.
+
+    Raises:
+        BrokerUnavailable: The connection was lost, or the channel is closed.
+        ChannelRejected: The broker rejected an earlier request.
+    """
+    try:
+        await guard_cancellation(work)
+    except ChannelRejected:
+        raise
+    except Exception as error:
+        raise BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(error)}") from error
+
+
 def _retrieve_exception(task: asyncio.Future[Any]) -> None:
     if not task.cancelled():
         task.exception()
@@ -263,13 +281,21 @@ class Connection:
 
     async def is_blocked(self) -> bool:
         """Return `True` if a memory or disk alarm has blocked this connection."""
-        ready = asyncio.ensure_future(self._connection.ready())
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
+        # The driver has no flag for this, but `ready` suspends only while blocked.
+        task = asyncio.current_task()
+        assert task is not None
+        cancellation = Cancellation(task)
+        interruption = task.get_loop().call_soon(cancellation.force)
         try:
-            return not ready.done() and not self.is_lost
+            await self._connection.ready()
+        except asyncio.CancelledError:
+            # Before Python 3.11.3, `asyncio.timeout` would re-raise this during a canceled task's cleanup.
+            if not cancellation.withdraw():
+                raise
+            return not self.is_lost
         finally:
-            ready.cancel()
+            interruption.cancel()
+        return False
 
     async def has_alarm(self) -> bool:
         """Check for a memory or disk alarm, which leaves this connection blocked."""

@@ -26,7 +26,14 @@ from itertools import count, islice
 from aiormq.abc import AbstractChannel, DeliveredMessage
 
 from actorjobs._brokers.notifier import Notifier, PoolLoad
-from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, call_driver, close_channel, on_close
+from actorjobs._brokers.rabbitmq.connection import (
+    ChannelRejected,
+    Connection,
+    call_driver,
+    close_channel,
+    on_close,
+    send,
+)
 from actorjobs._brokers.rabbitmq.intake import Intake, read_job_message
 from actorjobs._brokers.rabbitmq.notifications import Notification, Publisher, parse_notification
 from actorjobs._brokers.rabbitmq.policies import PolicyMonitor
@@ -303,7 +310,7 @@ class QueueConsumer:
             if not self._is_drained:
                 self._expected_deliveries = min(self._expected_deliveries + 1, self._prefetch)
         if last_tag is not None:
-            await call_driver(channel.basic_ack(last_tag, multiple=True))
+            await send(channel.basic_ack(last_tag, multiple=True, wait=False))
 
     def _is_outdated(self, oldest: _Delivery, now: float) -> bool:
         """Return `True` if the oldest message should go back to the queue."""
@@ -390,9 +397,9 @@ class QueueConsumer:
         channel = message.channel
         with suppress(BrokerUnavailable, ChannelRejected):
             if disposition == "uncopyable":  # RabbitMQ dead-letters it to the rejected-messages queue.
-                await call_driver(channel.basic_reject(delivery.tag, requeue=False))
+                await send(channel.basic_reject(delivery.tag, requeue=False, wait=False))
             else:
-                await call_driver(channel.basic_ack(delivery.tag))
+                await send(channel.basic_ack(delivery.tag, wait=False))
             held.remove(delivery)  # Until now, it has kept cumulative acknowledgments from passing it.
 
     def _forward(self, notification: Notification, *, is_new: bool) -> None:

@@ -21,12 +21,13 @@ from pamqp.commands import Basic
 from actorjobs._brokers.rabbitmq.confirms import PublishNacked, publish_to_queue
 from actorjobs._brokers.rabbitmq.connection import (
     BLOCKED_MESSAGE,
+    TIMEOUT_SECONDS,
     BrokerLimitReached,
     Connection,
-    call_driver,
     close_channel,
     describe_close,
     on_close,
+    send,
 )
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, Topology, delay_to_units
@@ -47,10 +48,10 @@ MAX_SHARED = 1000
 """The maximum number of unsent shared notifications. Polling covers any excess."""
 BATCH_SIZE = 100
 GATHER_SECONDS = 0.002
-"""The pause between publishing rounds, during which notifications are coalesced."""
+"""The minimum interval between partial batches, during which notifications are coalesced."""
 BLOCKED_SECONDS = 0.25
 MAX_CHANNEL_AGE = 10.0
-"""The number of seconds after which the next batch is published on a new channel.
+"""The number of seconds from the first publish on a channel until it is replaced.
 
 On RabbitMQ 3.10, a channel that first publishes to a queue during a leader election can
 drop every later message for it. Without confirms, a publisher cannot detect that.
@@ -95,6 +96,9 @@ class Publisher:
         self._rejection = ""
         self._rejected_at = -REJECTION_SECONDS
         self._declare_at = 0.0
+        self._declared: set[str] = set()
+        """The queues that have been declared on the current connection."""
+        self._gather_until = 0.0
 
     @property
     def last_error(self) -> str | None:
@@ -102,6 +106,10 @@ class Publisher:
         if self.is_blocked:
             return BLOCKED_MESSAGE
         return self._rejection if time.monotonic() - self._rejected_at < REJECTION_SECONDS else None
+
+    def is_ready(self, queue: str) -> bool:
+        """Return `False` if a notification would wait for a connection, a declaration, or an alarm."""
+        return queue in self._declared and not self.is_blocked
 
     def announce(self, attempts: Sequence[NextAttempt], delay: float = 0.0, *, share: bool = False) -> None:
         """Buffer notifications for runs of one queue that are due in `delay` seconds.
@@ -157,44 +165,65 @@ class Publisher:
             ChannelRejected: The broker rejected a request.
             TopologyMismatch: A work queue cannot be declared or used.
         """
-        channel = await connection.channel()
-        opened_at = time.monotonic()
         previous: AbstractChannel | None = None
-        declared: set[str] = set()
-        closed = on_close(channel, self._has_pending.set)
-        while not closed.done():
-            await self._has_pending.wait()
-            self._has_pending.clear()
-            if self.is_blocked or await connection.is_blocked():
-                await self._wait_until_unblocked(connection)
-            if time.monotonic() - opened_at > MAX_CHANNEL_AGE and not closed.done():
-                closed.cancel()
+        try:
+            while True:
+                channel = await connection.channel()
+                await self._use_channel(connection, channel)
                 # Closing a channel loses the messages that a queue has not stored yet.
                 if previous is not None:
                     await close_channel(previous)
                 previous = channel
-                channel = await connection.channel()
-                opened_at = time.monotonic()
-                closed = on_close(channel, self._has_pending.set)
-            batch = self._take_batch()
-            for queue in {notification.attempt.queue for notification in batch} - declared:
-                if await self._try_declare(connection, queue):
-                    declared.add(queue)
-            try:
-                await call_driver(self._publish(channel, batch))
-            except BrokerUnavailable:
-                if not closed.done():
-                    raise
-            if self._buffer or self._shared:
-                self._has_pending.set()
-            else:
-                self.is_idle.set()
-            if len(self._buffer) < BATCH_SIZE:
-                await asyncio.sleep(GATHER_SECONDS)
+        finally:
+            self._declared.clear()
+
+    async def _use_channel(self, connection: Connection, channel: AbstractChannel) -> None:
+        """Publish until the channel expires, which a timer detects so that no dispatch has to."""
+        closed = on_close(channel, self._has_pending.set)
+        expiry: asyncio.TimerHandle | None = None
+        is_expired = False
+
+        def expire() -> None:
+            nonlocal is_expired
+            is_expired = True
+            self._has_pending.set()
+
+        try:
+            while not closed.done():
+                await self._wait_for_batch(connection)
+                if is_expired and not closed.done():
+                    return
+                batch = self._take_batch()
+                if batch and expiry is None:
+                    expiry = asyncio.get_running_loop().call_later(MAX_CHANNEL_AGE, expire)
+                for queue in {notification.attempt.queue for notification in batch} - self._declared:
+                    if await self._try_declare(connection, queue):
+                        self._declared.add(queue)
+                try:
+                    await send(self._publish(channel, batch))
+                except BrokerUnavailable:
+                    if not closed.done():
+                        raise
+                if not (self._buffer or self._shared):
+                    self.is_idle.set()
+        finally:
+            closed.cancel()
+            if expiry is not None:
+                expiry.cancel()
         # RabbitMQ rejects a message by closing the channel.
         self._rejection = f"RabbitMQ rejected a notification: {describe_close(closed)}"
         self._rejected_at = time.monotonic()
         raise BrokerUnavailable(self._rejection)
+
+    async def _wait_for_batch(self, connection: Connection) -> None:
+        await self._has_pending.wait()
+        pause = self._gather_until - time.monotonic()
+        if pause > 0 and len(self._buffer) < BATCH_SIZE:
+            await asyncio.sleep(pause)
+        while await connection.is_blocked():
+            self.is_blocked = True
+            await asyncio.sleep(BLOCKED_SECONDS)
+        self.is_blocked = False
 
     async def _try_declare(self, connection: Connection, queue: str) -> bool:
         """Declare a work queue, without letting a queue limit affect the other queues."""
@@ -215,26 +244,21 @@ class Publisher:
         batch = [self._buffer.popleft() for _ in range(min(len(self._buffer), BATCH_SIZE))]
         batch += self._shared.values()
         self._shared.clear()
-        if self._buffer:  # If this batch fails, the next connection must resume with the rest.
-            self._has_pending.set()
+        if not self._buffer:  # Otherwise, the next connection must resume with the rest if this batch fails.
+            self._has_pending.clear()
         return batch
-
-    async def _wait_until_unblocked(self, connection: Connection) -> None:
-        self._has_pending.set()
-        while await connection.is_blocked():
-            self.is_blocked = True
-            await asyncio.sleep(BLOCKED_SECONDS)
-        self.is_blocked = False
 
     async def _publish(self, channel: AbstractChannel, batch: Sequence[Notification]) -> None:
         assert isinstance(channel, Channel)  # The abstract class omits `wait`.
-        for index, (attempt, runs, units) in enumerate(batch, 1):
-            exchange, key = self._declarer.topology.route(attempt.queue, units)
-            properties = _build_properties(attempt)
-            await channel.basic_publish(
-                b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=index == len(batch)
-            )
-            self.published += 1
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            for index, (attempt, runs, units) in enumerate(batch, 1):
+                exchange, key = self._declarer.topology.route(attempt.queue, units)
+                properties = _build_properties(attempt)
+                await channel.basic_publish(
+                    b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=index == len(batch)
+                )
+                self.published += 1
+        self._gather_until = time.monotonic() + GATHER_SECONDS
 
 
 async def publish_confirmed(connection: Connection, topology: Topology, notification: Notification) -> bool:

@@ -191,7 +191,7 @@ class RabbitNotifier(Notifier):
             # A fast pool would finish the runs before separate messages could show them.
             unannounced = [attempt for attempt in attempts if not consumer.hold_for(attempt)]
             self._publisher.announce(unannounced, share=consumer.is_fast or is_restricted)
-        self._notify_via_store = self._usable_connection is None
+        self._notify_via_store = not self._publisher.is_ready(queue)
         super().notify(queue, attempts, delay)
 
     def attempt_ended(self, queue: str) -> None:
