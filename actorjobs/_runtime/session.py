@@ -468,7 +468,8 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
     ctx = None if variables is None else get_context_from(variables)
     if ctx is None and task_name is not None:
         attempt = executor.running.get(task_name)
-        ctx = None if attempt is None or attempt.claim.followers else attempt.ctx
+        # The attempt may be settled at any moment, which frees its context.
+        return None if attempt is None or attempt.claim.followers else (attempt.claim.run_id, attempt.claim.job)
     # In a chunk, any run may be the cause.
     return None if ctx is None or len(ctx.chunk) > 1 else (ctx.run_id, ctx.job)
 
