@@ -947,3 +947,16 @@ async def test_other_queries_complete_on_large_table(store: Store, filled: Async
     await store.attempts.lost(100)
     assert await expire(store, 100) == []
     await store.retention.purge({RunState.SUCCEEDED: 1e9}, 1000)
+
+
+async def test_server_can_be_inspected_during_a_statement_with_a_binary_id(stores: Stores, mariadb_url: str) -> None:
+    store = await stores.opened(mariadb_url)
+    lock = {"name": uuid.uuid4().hex, "id": b"\xa2\xc4" * 8}
+    async with store.engine.connect() as holder, store.engine.connect() as waiter:
+        await holder.execute(text("SELECT GET_LOCK(:name, 0)"), lock)
+        waiting = asyncio.ensure_future(waiter.execute(text("SELECT GET_LOCK(:name, 600), :id AS id"), lock))
+        try:
+            assert await store.server_info() is not None
+        finally:
+            await holder.execute(text("SELECT RELEASE_LOCK(:name)"), lock)
+            await waiting

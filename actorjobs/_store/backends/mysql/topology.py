@@ -8,6 +8,7 @@ from contextlib import closing
 from typing import Any
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
 from actorjobs._store.sql.diagnostics import (
     ASYNCHRONOUS_LOSS,
@@ -104,9 +105,13 @@ def read_replication(connection: Connection) -> Replication:
 
 def _has_replica(connection: Connection) -> bool:
     """Look for a replica, which MySQL shows only to users with the PROCESS privilege."""
-    threads = "SELECT count(*) FROM information_schema.processlist WHERE LEFT(command, 11) = 'Binlog Dump'"
+    # The table in `information_schema` fails while any session runs a statement with a binary ID.
+    threads = "SELECT count(*) FROM performance_schema.processlist WHERE LEFT(command, 11) = 'Binlog Dump'"
     status = connection.exec_driver_sql("SHOW GLOBAL STATUS LIKE 'Slaves_connected'").first()
-    return bool(int(status[1]) if status else connection.exec_driver_sql(threads).scalar())
+    try:
+        return bool(int(status[1]) if status else connection.exec_driver_sql(threads).scalar())
+    except DBAPIError:  # Before MySQL 8.0.22, the table is missing or access to it is denied.
+        return False
 
 
 def _describe_semisync(settings: Mapping[str, str], prefix: str) -> Replication:
