@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -17,9 +18,12 @@ WORKER_MODULES = (*CLIENT_MODULES, "_engine", "_worker")
 _DRIVER_PACKAGES = ("_brokers.rabbitmq", "_store.backends")
 """The packages with optional dependencies. Opening a runtime imports what it needs."""
 
-_lock = RLock()
-"""Python raises a deadlock error if one thread imports a package while another imports a
-submodule that the package's `__init__.py` needs."""
+_locks: dict[int, RLock] = {}
+"""The lock of each process by PID, because a fork may inherit a lock that is held.
+
+Without it, Python raises a deadlock error if one thread imports a package while another
+imports a submodule that the package's `__init__.py` needs.
+"""
 
 
 def export_lazily(
@@ -44,7 +48,7 @@ def export_lazily(
             return import_module(f"{package}.{name}")
         if name not in sources:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        with _lock:
+        with _locks.setdefault(os.getpid(), RLock()):
             module = import_module(f"{package}.{sources[name]}")
         return namespace.setdefault(name, getattr(module, name))
 

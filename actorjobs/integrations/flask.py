@@ -27,6 +27,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
+from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._jobs.context import ContextInternals, running_context
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
@@ -108,6 +109,7 @@ class ActorJobs:
         """
         if _NAME in app.extensions:
             raise InvalidOption(f"The application {app.name!r} already has the extension. Call init_app() only once.")
+        preload(*CLIENT_MODULES)
         app.extensions[_NAME] = self
         self.runtime._open_on_demand = self._open
         self._app = app

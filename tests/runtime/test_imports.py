@@ -235,3 +235,37 @@ def test_worker_imports_nothing_after_it_forks_or_takes_work(mode: str, sqlite_u
         [sys.executable, *arguments], cwd=tmp_path, env=os.environ | {"ACTORJOBS_STORE_URL": sqlite_url}, text=True
     )
     assert output.splitlines() == ["Exercised"]
+
+
+@pytest.mark.slow
+def test_flask_imports_the_admin_api_at_startup() -> None:
+    code = "import flask; from actorjobs.integrations.flask import ActorJobs\n"
+    assert "actorjobs._admin.api" in find_imports(f"{JOB}{code}ActorJobs(aj.Runtime()).init_app(flask.Flask('app'))")
+
+
+FORK = """
+import os, signal, sys, threading
+import actorjobs as aj
+
+is_importing, has_forked = threading.Event(), threading.Event()
+
+def pause(event, arguments):
+    if event == "exec" and arguments[0].co_filename.endswith("principal.py"):
+        is_importing.set()
+        has_forked.wait()
+
+sys.addaudithook(pause)
+threading.Thread(target=lambda: aj.acting_as).start()
+is_importing.wait()
+if not os.fork():
+    signal.alarm(60)
+    aj.SystemClock
+    os._exit(0)
+has_forked.set()
+assert os.wait()[1] == 0
+"""
+
+
+@pytest.mark.slow
+def test_child_can_load_names_after_a_fork_during_an_import() -> None:
+    assert "actorjobs._model.principal" in find_imports(FORK)

@@ -220,9 +220,9 @@ def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool, now
     options: dict[str, Any] = {"durable": True, "passive": passive, "nowait": nowait}
     match resource:
         case Exchange(name, kind, arguments):
-            return channel.exchange_declare(name, exchange_type=kind, arguments=dict(arguments), **options)
+            return channel.exchange_declare(name, exchange_type=kind, arguments=dict(arguments), **options)  # pyright: ignore[reportUnknownVariableType]
         case BrokerQueue(name, arguments):
-            return channel.queue_declare(name, arguments=dict(arguments), **options)
+            return channel.queue_declare(name, arguments=dict(arguments), **options)  # pyright: ignore[reportUnknownVariableType]
         case Binding(source, target, key, targets_queue):
             bind: Callable[..., Awaitable[Any]] = channel.queue_bind if targets_queue else channel.exchange_bind
             return bind(target, source, key, nowait=nowait)
