@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
+from weakref import WeakValueDictionary
 
 from actorjobs._admin.audit import AuditWriter, suppress_entries
 from actorjobs._admin.bulk import Plan
@@ -19,6 +20,7 @@ from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.dispatch import DispatchPipeline
+from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.dispatch.batch import (
@@ -80,6 +82,8 @@ class Batches:
         self._pipeline = pipeline
         self._runs = runs
         self._results = results
+        self._polls = WeakValueDictionary[str, Callable[[str], Awaitable[BatchInfo]]]()
+        """The shared poll of each watched batch. A large batch is slow to count, and must delay no other."""
 
     @asynccontextmanager
     async def _fill(
@@ -300,11 +304,17 @@ class Batches:
             RunNotFound: The batch does not exist.
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
+
+        async def get_for_all(batch_ids: Sequence[str]) -> Sequence[BatchInfo]:
+            return [await self._store.batches.get(batch_id)] * len(batch_ids)
+
+        poll = self._polls.setdefault(str(batch_id), group_calls(self._store, "batch polls", get_for_all))
         previous: BatchInfo | None = None
         started_at = time.monotonic()
         with slot_loan.get():
             while True:
-                info = await self.get(batch_id)
+                info = await poll(batch_id)
+                await self._guard.runs(tenant=info.tenant)
                 if info != previous:
                     yield info
                 if info.ended_at is not None:

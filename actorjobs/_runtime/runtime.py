@@ -378,6 +378,9 @@ class Runtime(DispatchMixin, Dispatcher):
     async def client(self) -> AsyncGenerator[Self]:
         """Open the runtime to dispatch and manage runs without performing any.
 
+        The first read of a run imports the admin API, which briefly blocks the event
+        loop. In a server, read `runtime.runs` once at startup, or use `when_reachable`.
+
         Yields:
             This runtime.
 

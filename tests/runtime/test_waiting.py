@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
 
 import pytest
@@ -96,3 +97,16 @@ async def test_thousand_waits_share_their_polls(sqlite_url: str, polls: list[Seq
         await until(lambda: any(len(poll) == 1000 for poll in polls))
         for wait in waits:
             wait.cancel()
+
+
+async def test_watchers_of_a_batch_share_their_polls(sqlite_url: str) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client:
+        async with client.batch("one") as batch:
+            await batch.dispatch(noop)
+
+        async def get_first_state() -> aj.BatchInfo:
+            async with aclosing(client.batches.events(batch.id)) as states:
+                return await anext(states)
+
+        states = await asyncio.gather(*(get_first_state() for _ in range(100)))
+    assert all(state is states[0] for state in states)
