@@ -53,7 +53,8 @@ def test_unit_passes_systemd_analyze(tmp_path: Path) -> None:
 
 def verify(path: Path) -> tuple[int, str]:
     completed = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
-    return completed.returncode, completed.stderr
+    # The output also has warnings about the units that are installed on this machine.
+    return completed.returncode, "".join(line for line in completed.stderr.splitlines() if path.name in line)
 
 
 def test_unit_timeouts_exceed_those_of_the_runtime() -> None:

@@ -279,7 +279,7 @@ class Simulation:
             return False
         match result:
             case AttemptResult(error=aj.ErrorInfo(name="NotDurable", message=message)):
-                return "compensate" in message
+                return "compensate" in message or "which responded to an error" in message
             case AttemptResult(outcome=aj.Outcome.SUCCEEDED):
                 return self._has_bypassed and self.is_cancel_requested
             case _:
