@@ -38,6 +38,8 @@ BUSY_PAUSE_FACTOR = 4.0
 
 They share the event loop with the operation. See `benchmarks/scale/bulk.py`.
 """
+MAX_PAUSE_SECONDS = 1.0
+"""The cap on both pauses. A slow group has mostly waited, and let other work proceed."""
 
 ItemResult: TypeAlias = Exception | bool
 """The result for one run: `True` if changed, `False` if skipped, or the error."""
@@ -351,9 +353,9 @@ class Bulk:
         now = self._clock.monotonic()
         pause = 0.0 if plan.rate is None else started + matched / plan.rate - now
         if not self._store.is_idle:
-            pause = max(pause, BUSY_PAUSE_FACTOR * (now - group_started))
+            pause = max(pause, min(BUSY_PAUSE_FACTOR * (now - group_started), MAX_PAUSE_SECONDS))
         elif self._store.has_one_writer:
-            pause = max(pause, PAUSE_FACTOR * (now - group_started))
+            pause = max(pause, min(PAUSE_FACTOR * (now - group_started), MAX_PAUSE_SECONDS))
         if pause > 0:
             await self._clock.sleep(pause)
 

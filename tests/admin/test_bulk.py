@@ -343,3 +343,12 @@ async def test_empty_store_matches_nothing(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
         assert await runtime.runs.cancel_many(everything=True) == aj.BulkResult(matched=0)
+
+
+@pytest.mark.slow
+async def test_pause_after_a_slow_group_is_capped(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PAUSE_FACTOR", "BUSY_PAUSE_FACTOR"):
+        monkeypatch.setattr(bulk, name, 1e9)
+    async with make_runtime(many).client() as runtime, asyncio.timeout(60):
+        await dispatch_runs(runtime, 8)
+        assert (await runtime.runs.cancel_many(queue="many")).done == 8
