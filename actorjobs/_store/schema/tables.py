@@ -234,9 +234,9 @@ runs = Table(
     Column("order_inserted_at", UtcDateTime),
     Column("result_version", Integer),  # The version of the job that returned `result`, if it is not `version`.
     # The dispatched payload of a run with an idempotency key, once `ContinueAsNew` has replaced it.
-    Column("first_payload", LongText),
+    Column("first_payload", JsonText),
     Column("first_version", Integer),
-    Column("former_relations", LongText),  # What a superseded run gets back if its successor is withdrawn.
+    Column("former_relations", JsonText),  # What a superseded run gets back if its successor is withdrawn.
 )
 
 

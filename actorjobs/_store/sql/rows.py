@@ -327,7 +327,7 @@ class ProgressRow(TypedDict):
 # --- runs ------------------------------------------------------------------------------------------------------------
 
 _RUN_FIELDS = {field.name for field in fields(Run)} - NO_FIRST_SUCCESS.keys()
-_JSON_TYPES = {"payload": object, "result": object, "tags": list}
+_JSON_TYPES = {"payload": object, "first_payload": object, "result": object, "tags": list}
 RUN_COLUMNS = [sys.intern(f"{column.name}") for column in runs.c]
 """The column names of the runs table, as interned strings.
 

@@ -33,7 +33,7 @@ from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_
 from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
-from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.sql.rows import Row, read_json_column, row_to_envelope
 from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges, get_scope
 from actorjobs._store.workflows.graph import find_dependents, find_journaled
 from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
@@ -188,7 +188,7 @@ def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> list[Row]:
 
 def _filter_reopenable(connection: Connection, rows: Sequence[Row]) -> list[Row]:
     """Return the runs that were superseded while they ran, unless their batch was canceled."""
-    relations = {row["id"]: decode(row["former_relations"] or "null") for row in rows}
+    relations = {row["id"]: read_json_column(row, "former_relations", dict, []) for row in rows}
     batch_ids = {run_id: parse_batch_id(old["batch"]) for run_id, old in relations.items() if old and old["batch"]}
     query = select(batches.c.id).where(batches.c.canceled_at.is_not(None))
     canceled = {batch["id"] for batch in fetch_among(connection, query, batches.c.id, batch_ids.values())}
@@ -217,7 +217,7 @@ def _reinstate(connection: Connection, older: Sequence[Row], withdrawn: Sequence
     inherited: list[Change] = []
     adoptions: list[Row] = []
     for row in older:
-        relations = decode(row["former_relations"] or "null")
+        relations = read_json_column(row, "former_relations", dict, [])
         if relations is None:
             continue
         newer_id = row["replayed_as"]
