@@ -227,7 +227,7 @@ async def producers(trial: Trial, count: int = 64) -> str:
             )
             clients = [await stack.enter_async_context(runtime.client()) for runtime in runtimes]
             await rate(notifies_on_insert=True, seconds=3)
-            pairs = [(await rate(notifies_on_insert=True), await rate(notifies_on_insert=False)) for _ in range(7)]
+            pairs = [(await rate(notifies_on_insert=True), await rate(notifies_on_insert=False)) for _ in range(15)]
         ratio = statistics.median(together / separate for together, separate in pairs)
         summaries.append(f"flushes delayed by {commit_ms} ms: {ratio:.0%} of {pairs[-1][1]:,.0f} dispatches/s")
     return ", ".join(summaries)
