@@ -79,10 +79,10 @@ class Dispatches:
     ) -> Sequence[Accepted] | None:
         context = self._context
         new = self._prepare_one(envelopes)
-        if (
-            new is None
-            or (is_notified := context.dialect.insert_and_notify(connection, context.namespace, new)) is None
-        ):
+        if new is None:
+            return None
+        is_notified = context.dialect.insert_and_notify(connection, context.namespace, new)
+        if is_notified is None:
             return None
         results = [Accepted(run_id=new[1]["id"], existing=False)]
         return Notified(results) if is_notified else results

@@ -238,11 +238,9 @@ class SqliteDialect(Dialect):
         if request.poison_candidates or len(claims) >= (1 if request.include_next_due else min(2, request.limit)):
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
         rest = self._next_due(connection, namespace, request.queue, now)
-        return (
-            ClaimResult(claims=claims, next_due=0.0 if rest.has_poison_candidates else rest.next_due)
-            if claims
-            else rest
-        )
+        if not claims:
+            return rest
+        return ClaimResult(claims=claims, next_due=0.0 if rest.has_poison_candidates else rest.next_due)
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         return self._next_due(connection, namespace, queue, to_micros(self._clock.now()))

@@ -62,7 +62,7 @@ def wake_workers(directory: str, signal: bytes = COMMITTED, *, skip: str | None 
             for index, name in enumerate(names):
                 if index == MAX_RECIPIENTS and signal.startswith(TOPIC):
                     signal = COMMITTED
-                # A worker whose buffer is full is about to wake up anyway.
+                # A worker whose buffer is full is about to wake all its queues anyway.
                 with suppress(OSError), _address(directory, name) as address:
                     try:
                         sender.sendto(signal, address)
