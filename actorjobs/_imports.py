@@ -10,7 +10,7 @@ from importlib import import_module
 from pkgutil import iter_modules
 from threading import RLock
 
-HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry")
+HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry", "types")
 """The modules that a handler may need, even in a child process."""
 CLIENT_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_runtime", "_store", "_worker.journal")
 WORKER_MODULES = (*CLIENT_MODULES, "_engine", "_worker")

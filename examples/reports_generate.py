@@ -43,7 +43,7 @@ async def main() -> None:
             print("failed permanently:", error)
         try:
             runtime.register(generate)
-        except aj.RegistrationClosed as error:
+        except aj.errors.RegistrationClosed as error:
             print("cannot register:", error)
         page = await runtime.runs.list(queue="reports", tag="report")
         print("stored runs:", sorted(str(run.state) for run in page))

@@ -35,7 +35,7 @@ class WelcomeMail(aj.Job[Welcome, None, Mailer | None]):
 
     async def perform(self, payload: Welcome, ctx: aj.JobContext[Mailer | None]) -> None:
         if ctx.app is None:
-            raise aj.ContextMissing("WelcomeMail needs a mailer. Pass context= to the runtime.")
+            raise aj.errors.ContextMissing("WelcomeMail needs a mailer. Pass context= to the runtime.")
         await ctx.app.deliver(payload.email, payload.title)
         ctx.log.info("welcomed %s", payload.email)
 

@@ -94,7 +94,7 @@ class Policy(Protocol):
     Example:
         ```python
         class OwnTenantOnly:
-            async def allows(self, access: aj.Access) -> bool:
+            async def allows(self, access: aj.types.Access) -> bool:
                 return access.caller in (None, access.tenant)
 
 

@@ -52,7 +52,7 @@ async def new_store(kind: str) -> AsyncGenerator[str | None]:
         await drop_database(store)
 
 
-async def dispatch(runtime: aj.Runtime, count: int, batch: aj.Batch | None) -> None:
+async def dispatch(runtime: aj.Runtime, count: int, batch: aj.types.Batch | None) -> None:
     send: Any = runtime.dispatch_many if batch is None else batch.dispatch_many
     for low in range(0, count, CHUNK):
         await send([empty.envelope(n) for n in range(low, min(low + CHUNK, count))])
@@ -69,7 +69,7 @@ async def wait_until_drained(runtime: aj.Runtime) -> None:
 async def measure_drain(store: str, count: int, *, has_batch: bool) -> tuple[float, float | None]:
     """Return the runs per second, and the seconds from the last run to the callback."""
     runtime = aj.Runtime(store=store, jobs=[empty, callback], queues={"bench": CONCURRENCY})
-    batch: aj.Batch | None = None
+    batch: aj.types.Batch | None = None
     async with runtime.client():
         if has_batch:
             async with runtime.batch("bench", then=callback) as batch:

@@ -102,7 +102,7 @@ async def measure_drain(store: str, runs: int, pages: int) -> float:
     return runs / (max(run.finished_at or started_at for run in runs_at_edges) - started_at).total_seconds()
 
 
-async def _first_and_last_runs(client: aj.Runtime) -> AsyncGenerator[aj.Run]:
+async def _first_and_last_runs(client: aj.Runtime) -> AsyncGenerator[aj.types.Run]:
     """Yield the newest and oldest runs, which include the first start and last end."""
     newest = await client.runs.list(limit=1000)
     oldest = await client._session.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, oldest_first=True)

@@ -191,14 +191,14 @@ async def test_audit_write_failure_blocks_only_bulk_actions(
 
 async def test_policy_guards_the_audit_log(make_runtime: MakeRuntime) -> None:
     class SameTenantOnly:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.caller in (None, access.tenant)
 
     async with make_runtime(policy=SameTenantOnly()).client() as runtime:
         assert await runtime.audit.list() == []
         with aj.tenant("acme"):
             for call in (runtime.audit.list(), audit_entries(runtime), runtime.audit.purge(datetime.now(UTC))):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     await call
 
 

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._admin import bulk
+from actorjobs.admin import BulkResult
 from tests.conftest import MakeRuntime
 from tests.support.waiting import becomes
 
@@ -49,13 +50,13 @@ async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -
         selected = await dispatch_runs(runtime, 20, tags=["import"])
         others = await dispatch_runs(runtime, 3)
         preview = await runtime.runs.cancel_many(tag="import", dry_run=True)
-        assert preview == aj.BulkResult(matched=20)
+        assert preview == BulkResult(matched=20)
         result = await runtime.runs.cancel_many(
             aj.RunFilter(tag="import"), reason="wrong file", by="ann", on_progress=lambda *step: progress.append(step)
         )
-        assert result == aj.BulkResult(matched=20, done=20)
+        assert result == BulkResult(matched=20, done=20)
         assert progress == [(7, 20), (14, 20), (20, 20)]
-        assert await runtime.runs.cancel_many(tag="import") == aj.BulkResult(matched=0)
+        assert await runtime.runs.cancel_many(tag="import") == BulkResult(matched=0)
         for run_id in selected:
             run = await runtime.runs.get(run_id)
             assert (run.state, run.reason) == (aj.RunState.CANCELED, "wrong file")
@@ -73,7 +74,7 @@ async def test_deletes_finished_runs_and_waiting_runs_only_on_request(make_runti
         waiting = await many.dispatch(Work(n=0))
         while (await running.run()).state is not aj.RunState.RUNNING:
             await asyncio.sleep(0.01)
-        assert await runtime.runs.delete_many(queue="many") == aj.BulkResult(matched=9, done=9)
+        assert await runtime.runs.delete_many(queue="many") == BulkResult(matched=9, done=9)
         assert {run.id for run in await runtime.runs.list()} == {running.id, waiting.id}
         assert (await runtime.runs.delete_many(queue="many", state="queued")).done == 1
         with pytest.raises(aj.RunNotFound):
@@ -116,7 +117,7 @@ async def test_replays_dead_letters_but_not_their_replays(make_runtime: MakeRunt
             with pytest.raises(aj.RunFailed):
                 await handle.result(timeout=60)
         result = await runtime.runs.replay_many(job="test:many", reason="again")
-        assert result == aj.BulkResult(matched=9, done=9)
+        assert result == BulkResult(matched=9, done=9)
         while (await runtime.runs.count_by_state())[aj.RunState.DEAD_LETTERED] < 18:
             await asyncio.sleep(0.02)
         replays = [run for run in await runtime.runs.list() if run.replay_of is not None]
@@ -157,7 +158,7 @@ async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: Make
         await becomes(lambda: are_retrying(runtime, 10))
         await runtime.queues.pause("many")
         customer: Any = {"payload": {"customer_id": "7"}}
-        assert await runtime.runs.reschedule_many(**customer, dry_run=True) == aj.BulkResult(matched=9)
+        assert await runtime.runs.reschedule_many(**customer, dry_run=True) == BulkResult(matched=9)
         assert (await runtime.runs.reschedule_many(**customer, by="ann")).done == 9
         assert (await runtime.runs.explain(customer_runs[0].id)).status == "paused"
         await runtime.queues.resume("many")
@@ -167,7 +168,7 @@ async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: Make
         await becomes(lambda: are_retrying(runtime, 2))  # The dependent run has had its first attempt.
         in_an_hour = datetime.now(UTC) + timedelta(hours=1)
         moved = await runtime.runs.reschedule_many(state=["retrying", "scheduled"], queue="many", run_at=in_an_hour)
-        assert moved == aj.BulkResult(matched=3, done=3)
+        assert moved == BulkResult(matched=3, done=3)
         assert {(await run.run()).available_at for run in (other, later, dependent)} == {in_an_hour}
         with pytest.raises(aj.InvalidOption, match="does not apply to running runs"):
             await runtime.runs.reschedule_many(state="running")
@@ -182,7 +183,7 @@ async def test_reschedule_skips_blocked_runs(make_runtime: MakeRuntime) -> None:
         first = await many.dispatch(Work())
         blocked = await many.options(after=first.id).dispatch(Work())
         result = await runtime.runs.reschedule_many(job="test:many", state=["queued", "scheduled"])
-        assert result == aj.BulkResult(matched=2, done=1, skipped=1)
+        assert result == BulkResult(matched=2, done=1, skipped=1)
         assert (await blocked.run()).is_blocked
 
 
@@ -212,14 +213,14 @@ async def test_skips_runs_that_change_concurrently(make_runtime: MakeRuntime) ->
 
         runtime.store.runs.cancel_many = delete_first_then_cancel  # type: ignore[method-assign]
         result = await runtime.runs.cancel_many(job="test:many")
-        assert result == aj.BulkResult(matched=10, done=8, skipped=2)
+        assert result == BulkResult(matched=10, done=8, skipped=2)
         assert len(await other.runs.list(state="canceled")) == len(ids) - 2
 
 
 class OddOnly:
     """A policy that only allows changes to runs with an odd number."""
 
-    def allows(self, access: aj.Access) -> bool:
+    def allows(self, access: aj.types.Access) -> bool:
         if access.run is None or access.action == "read":
             return access.tenant != "closed"
         return bool(access.run.meta["number"] % 2)
@@ -235,7 +236,7 @@ async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
             assert (result.matched, result.done, result.skipped) == (9, 0 if dry else 4, 5)
         remaining = await runtime.runs.list(state="queued")
         assert all(run.meta["number"] % 2 == 0 for run in remaining)
-        with pytest.raises(aj.PolicyDenied):
+        with pytest.raises(aj.errors.PolicyDenied):
             await runtime.runs.cancel_many(tenant="closed")
 
 
@@ -342,7 +343,7 @@ async def test_since_and_until_bound_the_selection(make_runtime: MakeRuntime) ->
 async def test_empty_store_matches_nothing(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        assert await runtime.runs.cancel_many(everything=True) == aj.BulkResult(matched=0)
+        assert await runtime.runs.cancel_many(everything=True) == BulkResult(matched=0)
 
 
 @pytest.mark.slow

@@ -167,7 +167,7 @@ async def test_tail_yields_each_change_once_and_in_order(make_runtime: MakeRunti
 
 
 class DenyReads:
-    def allows(self, access: aj.Access) -> bool:
+    def allows(self, access: aj.types.Access) -> bool:
         return access.action == "enqueue" or access.run is None
 
 
@@ -175,7 +175,7 @@ async def test_policy_hides_runs_from_tail_and_explain(make_runtime: MakeRuntime
     runtime = make_runtime(wait, policy=DenyReads())
     async with runtime.client():
         handle = await wait.dispatch(Work())
-        with pytest.raises(aj.PolicyDenied):
+        with pytest.raises(aj.errors.PolicyDenied):
             await runtime.runs.explain(handle.id)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(

@@ -427,7 +427,7 @@ async def test_encrypted_messages_are_searched(make_runtime: MakeRuntime) -> Non
         assert exported == [("message", [("value", text)]), ("run", [("messages.value", text)])]
     async with make_runtime(*JOBS).client() as runtime:
         await runtime.runs.delete(run.id)
-        with pytest.raises(aj.EncryptionKeyMissing):
+        with pytest.raises(aj.errors.EncryptionKeyMissing):
             await runtime.privacy.find(WHERE)
 
 
@@ -501,7 +501,7 @@ async def test_reports_an_immutable_audit_log(runtime: aj.Runtime, tmp_path: Pat
 @pytest.mark.slow
 async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime) -> None:
     class OnlyAcme:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             is_kept = access.run is not None and "kept" in access.run.tags
             return access.action != "delete" or (access.tenant == "acme" and not is_kept)
 
@@ -514,7 +514,7 @@ async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime)
             with aj.tenant(tenant):
                 await runtime.runs.send(leak_durably.key("order-7"), "approval", ADA)
         for where, tenant_filter in ((WHERE, None), (f"payload.email={BOB}", "acme")):
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.privacy.erase(where, confirm=True, tenant=tenant_filter)
         await runtime.privacy.erase(WHERE, confirm=True, tenant="acme")
         assert not (await runtime.privacy.find(WHERE, tenant="acme")).locations

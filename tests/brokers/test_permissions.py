@@ -172,7 +172,7 @@ async def test_producer_dispatches_but_cannot_consume(node: Node, worker: aj.Run
     url = broker_url(node, "actorjobs-producer")
     async with aj.Producer(url) as producer:
         handle = await producer.dispatch(quick)
-        with pytest.raises(aj.UnknownQueue):
+        with pytest.raises(aj.errors.UnknownQueue):
             await producer.dispatch(quick.options(queue="absent"))
         assert not producer.health
     await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
@@ -200,7 +200,7 @@ async def test_publisher_is_confined_to_its_exchange(node: Node, worker: aj.Runt
             await channel.default_exchange.publish(message, routing_key=WORK_QUEUE)
     await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
     async with aj.Producer(url) as producer:
-        with pytest.raises(aj.BrokerUnavailable, match=r"rejected a message.*amq\.default"):
+        with pytest.raises(aj.errors.BrokerUnavailable, match=r"rejected a message.*amq\.default"):
             await producer.dispatch(quick)
     assert len(await worker.runs.list()) == 1
 

@@ -101,7 +101,7 @@ async def test_sessions_of_a_revoked_user_are_replaced(postgres_url: str, secret
             await query()
             secret.write_text(new.url)
             await old.execute(f"DROP OWNED BY {old.name}")
-            with pytest.raises((aj.StorePermissionDenied, DBAPIError), match="permission denied"):
+            with pytest.raises((aj.errors.StorePermissionDenied, DBAPIError), match="permission denied"):
                 await query()
             await query()
             assert await current_user(runtime) == new.name

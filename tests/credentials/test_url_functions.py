@@ -123,7 +123,7 @@ async def test_store_connection_fails_without_showing_the_secret(later: object, 
 )
 async def test_broker_connection_fails_without_showing_the_secret(later: object, message: str) -> None:
     url = parse_broker_url(aj.Runtime(broker=changing(BROKER, later)).settings.broker_url)
-    with pytest.raises(aj.BrokerUnavailable, match=message) as raised:
+    with pytest.raises(aj.errors.BrokerUnavailable, match=message) as raised:
         async with connect_first(url, name="test"):
             pass
     assert_has_no_secret(raised.value)

@@ -86,7 +86,7 @@ async def check_append_only(url: str, *, owner_url: str) -> None:
             with pytest.raises(DBAPIError, match="denied"):
                 async with runtime.store.engine.begin() as connection:
                     await connection.execute(text(statement))
-        with pytest.raises(aj.StorePermissionDenied):
+        with pytest.raises(aj.errors.StorePermissionDenied):
             await runtime.audit.purge(datetime.now(UTC))
         assert runtime.health == {}
     # The first retention sweep is denied permission to delete the old entry.

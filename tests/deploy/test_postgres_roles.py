@@ -178,7 +178,7 @@ async def test_roles_have_no_other_privileges(database: Database, role: str, sta
 
 
 async def test_client_role_cannot_start_a_worker(database: Database) -> None:
-    with pytest.raises(aj.StorePermissionDenied, match="permission denied for table actorjobs_jobs") as denied:
+    with pytest.raises(aj.errors.StorePermissionDenied, match="permission denied for table actorjobs_jobs") as denied:
         async with aj.Runtime(store=database.url_for("client"), jobs=[flaky]):
             pass
     assert PASSWORD not in str(denied.value)

@@ -97,7 +97,7 @@ async def test_a_job_published_twice_runs_once(worker: Worker, publisher: list[s
 
     async with aj.Runtime(store=worker.store_url, namespace=worker.namespace).client() as runtime:
 
-        async def find_runs(address: str) -> list[aj.Run]:
+        async def find_runs(address: str) -> list[aj.types.Run]:
             page = await answered(runtime.runs.list)
             runs = [await runtime.runs.get(run.id) for run in page.runs]
             return [run for run in runs if run.payload == {"email": address}]

@@ -32,8 +32,8 @@ class Declined(Exception):
 class Report:
     """A run, its journal by name, and the outcomes of its attempts."""
 
-    run: aj.Run
-    steps: dict[str, aj.StepRecord]
+    run: aj.types.Run
+    steps: dict[str, aj.types.StepRecord]
     outcomes: list[str]
 
     @property
@@ -41,7 +41,7 @@ class Report:
         return {name: step.state for name, step in self.steps.items()}
 
     @property
-    def error(self) -> aj.ErrorInfo:
+    def error(self) -> aj.types.ErrorInfo:
         return self.run.errors[-1]
 
 

@@ -203,5 +203,5 @@ def crash_in_every_try(ctx: aj.DurableContext, log: str) -> str:
         ctx.options(retry=aj.Retry(2, aj.Fixed(0.01))).step_sync("render", render)
     except aj.StepFailed as error:
         ctx.step_sync("refund", write, log, "refund")
-        return error.message if error.matches(aj.ProcessDied) else ""
+        return error.message if error.matches(aj.errors.ProcessDied) else ""
     return ""

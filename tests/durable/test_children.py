@@ -334,7 +334,7 @@ async def test_waiting_for_batch_suggests_after_option(runtime: aj.Runtime, cloc
 
 async def test_policy_applies_to_awaited_runs(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class OwnTenantOnly:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.caller in (None, access.tenant)
 
     async def parent(ctx: aj.DurableContext) -> str:
@@ -536,13 +536,13 @@ async def test_cancel_with_children_passes_through_finished_runs(runtime: aj.Run
 
 async def test_nothing_is_canceled_if_policy_protects_a_child(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class ProtectWork:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return (access.action, access.job) != ("cancel", work.name)
 
     async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock, policy=ProtectWork()) as runtime:
         root = await tree.dispatch(1)
         await clock.advance(60)
-        with pytest.raises(aj.PolicyDenied):
+        with pytest.raises(aj.errors.PolicyDenied):
             await runtime.runs.cancel(root.id, children=True)
         await clock.advance(days=2)
         assert [run.state for run in await runtime.runs.list()] == ["succeeded"] * 3

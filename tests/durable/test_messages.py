@@ -402,7 +402,7 @@ async def test_message_from_a_repeated_step_is_sent_once(every_url: str, clock: 
 @pytest.mark.slow
 async def test_policy_applies_to_messages_by_id_and_by_key(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class OnlyAcmeReceives:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.action != "send" or access.tenant == "acme"
 
     acme, globex = (collect.options(tenant=tenant, idempotency_key="k") for tenant in ("acme", "globex"))
@@ -410,7 +410,7 @@ async def test_policy_applies_to_messages_by_id_and_by_key(sqlite_url: str, cloc
         await runtime.runs.send(acme.key("k"), "m", 1)
         allowed, denied = await acme.dispatch(), await globex.dispatch()
         for address in (denied.id, globex.key("k"), globex.key("future")):
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.send(address, "m", -1)
         await runtime.runs.send(acme.key("k"), "m", 2)
         await runtime.runs.send(allowed.id, "m", 3)

@@ -414,7 +414,7 @@ async def test_earlier_attempt_of_the_same_worker_cannot_record_a_step_in_a_tran
     async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
         store = client.store
         first = await taken(store, queue=QUEUE)
-        await end(store, first, aj.Outcome.FAILED)
+        await end(store, first, aj.types.Outcome.FAILED)
         [second] = await take(store, first.owner)
         entry = Entry("book", "step", "done")
         async with store.engine.begin() as tx:
@@ -426,7 +426,7 @@ async def test_earlier_attempt_can_neither_save_an_entry_nor_reject_a_message(ev
     async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
         store = client.store
         first = await taken(store, queue=QUEUE)
-        await end(store, first, aj.Outcome.FAILED)
+        await end(store, first, aj.types.Outcome.FAILED)
         [second] = await take(store, first.owner)
         entry = Entry("approval", "wait")
         assert await store.journal.save([(second.fence, entry), (first.fence, entry)]) == [True, False]
@@ -442,7 +442,7 @@ async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: s
             versions = (Entry("book", "step"), entry, entry, entry._replace(seq=2))
             saved = [await store.journal.save_in(first.fence, version, tx) for version in versions]
         assert saved == [True, True, True, False]
-        await end(store, first, aj.Outcome.FAILED)
+        await end(store, first, aj.types.Outcome.FAILED)
         [second] = await take(store, first.owner)
         async with store.engine.begin() as tx:
             assert not await store.journal.save_in(second.fence, entry, tx)

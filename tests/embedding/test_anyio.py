@@ -57,7 +57,7 @@ def test_enclosing_timeout_still_releases_running_runs(runtime: aj.Runtime, run:
             stored = await runtime.runs.get(run_id)
             assert (stored.state, stored.attempt, stored.failures) == ("queued", 1, 0)
             [attempt] = await runtime.runs.attempts(run_id)
-            assert attempt.outcome is aj.Outcome.INTERRUPTED
+            assert attempt.outcome is aj.types.Outcome.INTERRUPTED
         return run_id
 
     assert run(main)

@@ -110,7 +110,7 @@ async def test_handler_can_restart_its_actor(make_runtime: MakeRuntime) -> None:
         assert not first.is_open
         assert second.is_open
         [interrupted, _] = await runtime.runs.attempts(handle.id)
-        assert interrupted.outcome is aj.Outcome.INTERRUPTED
+        assert interrupted.outcome is aj.types.Outcome.INTERRUPTED
         assert interrupted.error is not None
         assert interrupted.error.name == "RestartActor"
         assert (await handle.run()).failures == 0
@@ -124,7 +124,7 @@ async def test_run_that_always_restarts_its_actor_fails(make_runtime: MakeRuntim
         with pytest.raises(aj.RunFailed):
             await handle.result(timeout=60)
         outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
-        assert outcomes == [aj.Outcome.INTERRUPTED, aj.Outcome.FAILED] * 3
+        assert outcomes == [aj.types.Outcome.INTERRUPTED, aj.types.Outcome.FAILED] * 3
         assert (await handle.run()).failures == 3
 
 

@@ -75,7 +75,7 @@ async def test_copy_inherits_nothing(make_runtime: MakeRuntime, job: Any, caplog
         await parent.result()
         for copy in copies:
             assert (copy.run(aj.current_tenant), copy.run(current_principal)) == (None, None)
-            with pytest.raises(aj.ContextMissing):
+            with pytest.raises(aj.errors.ContextMissing):
                 copy.run(aj.current_context)
             run = await asyncio.to_thread(copy.run, child.dispatch_sync)
             envelope = await runtime.store.runs.envelope(run.id)
@@ -163,7 +163,7 @@ async def test_interrupted_step_cannot_dispatch_later(make_runtime: MakeRuntime)
         await ctx.step("hang", hang)
 
     def dispatch() -> None:
-        with pytest.raises(aj.AttemptCanceled):
+        with pytest.raises(aj.errors.AttemptCanceled):
             child.dispatch_sync()
 
     async with make_runtime(interrupted, child) as runtime:

@@ -78,7 +78,7 @@ async def test_limit_and_unique_keys_are_computed_per_payload(make_runtime: Make
 async def test_middleware_sees_every_envelope(make_runtime: MakeRuntime) -> None:
     seen: list[int] = []
 
-    async def record(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def record(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         seen.append(envelope.payload["id"])
         return await call_next(envelope)
 

@@ -21,7 +21,9 @@ class Work(BaseModel):
     what: str = ""
 
 
-async def wait_for_outcomes(handle: aj.RunHandle[Any], runtime: aj.Runtime) -> tuple[aj.RunState, list[aj.Outcome]]:
+async def wait_for_outcomes(
+    handle: aj.RunHandle[Any], runtime: aj.Runtime
+) -> tuple[aj.RunState, list[aj.types.Outcome]]:
     run = await runtime.runs.wait(handle.id, timeout=60)
     return run.state, [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
 
@@ -38,7 +40,7 @@ async def test_a_result_is_recorded_with_its_attempt(make_runtime: MakeRuntime) 
         [attempt] = await runtime.runs.attempts(handle.id)
     assert (run.state, run.attempt, run.failures, run.result) == (aj.RunState.SUCCEEDED, 1, 0, {"sum": 42})
     assert run.inserted_at <= run.claimed_at <= run.attempted_at <= run.completed_at  # type: ignore[operator]
-    assert (attempt.number, attempt.outcome, attempt.error) == (1, aj.Outcome.SUCCEEDED, None)
+    assert (attempt.number, attempt.outcome, attempt.error) == (1, aj.types.Outcome.SUCCEEDED, None)
     assert attempt.worker == run.claimed_by
     assert str(attempt.actor).startswith("default/")
     assert str(run.script).endswith("add")
@@ -84,7 +86,7 @@ async def test_fail_is_permanent_and_retry_later_overrides_backoff(make_runtime:
 
     async with make_runtime(steer) as runtime:
         handle = await steer.dispatch(Work())
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED] * 2)
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED] * 2)
         run = await handle.run()
     assert run.reason == "permanent"
     assert run.errors[-1].message == "bad account"
@@ -104,7 +106,7 @@ async def test_snooze_is_not_a_failure_and_cancel_finishes_run(make_runtime: Mak
         run = await handle.run()
     assert (state, outcomes) == (
         aj.RunState.CANCELED,
-        [aj.Outcome.SNOOZED, aj.Outcome.SNOOZED, aj.Outcome.CANCELED],
+        [aj.types.Outcome.SNOOZED, aj.types.Outcome.SNOOZED, aj.types.Outcome.CANCELED],
     )
     assert (run.failures, run.attempt) == (0, 3)
     assert run.canceled_at is not None
@@ -118,7 +120,7 @@ async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> 
 
     async with make_runtime(never) as runtime:
         handle = await never.dispatch(Work())
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED])
 
 
 @pytest.mark.slow
@@ -134,7 +136,7 @@ async def test_slow_attempt_times_out_with_cancel_reason(make_runtime: MakeRunti
 
     async with make_runtime(late) as runtime:
         handle = await late.dispatch(Work())
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.TIMED_OUT])
         run = await handle.run()
     assert reasons == [aj.CancelReason.TIMEOUT]
     assert run.errors[0].name == "AttemptTimedOut"
@@ -167,7 +169,7 @@ async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRunti
         await started.wait()
         canceling = await handle.cancel(reason="not wanted")
         assert canceling.state is aj.RunState.RUNNING
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.CANCELED, [aj.Outcome.CANCELED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.CANCELED, [aj.types.Outcome.CANCELED])
         run = await handle.run()
         history = [entry.event for entry in await runtime.runs.history(handle.id)]
     assert run.reason == "not wanted"
@@ -260,7 +262,7 @@ async def test_sync_handler_observes_cancellation(make_runtime: MakeRuntime) -> 
 
     async with make_runtime(polite) as runtime:
         handle = await polite.dispatch()
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.TIMED_OUT])
 
 
 async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor(make_runtime: MakeRuntime) -> None:
@@ -348,7 +350,7 @@ async def test_base_exceptions_fail_only_the_attempt(make_runtime: MakeRuntime, 
 
     async with make_runtime(raise_error, after) as runtime:
         handle = await raise_error.dispatch(Work())
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED])
         assert await (await after.dispatch(Work())).result(timeout=60) == "alive"
 
 
@@ -394,9 +396,9 @@ async def test_invalid_result_does_not_cause_retry(make_runtime: MakeRuntime) ->
 
     async with make_runtime(wrong_type, circular) as runtime:
         for handle in (await wrong_type.dispatch(Work()), await circular.dispatch(Work())):
-            assert await wait_for_outcomes(handle, runtime) == (aj.RunState.SUCCEEDED, [aj.Outcome.SUCCEEDED])
+            assert await wait_for_outcomes(handle, runtime) == (aj.RunState.SUCCEEDED, [aj.types.Outcome.SUCCEEDED])
             assert (await handle.run()).errors[0].name == "ResultInvalid"
-            with pytest.raises(aj.ResultInvalid):
+            with pytest.raises(aj.errors.ResultInvalid):
                 await handle.result()
     assert len(calls) == 2
 
@@ -410,7 +412,7 @@ async def test_returning_coroutine_fails_run(make_runtime: MakeRuntime) -> None:
 
     async with make_runtime(forgotten) as runtime:
         handle = await forgotten.dispatch(Work())
-        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED])
         assert "so its work was not done" in (await handle.run()).errors[0].message
 
 

@@ -100,7 +100,7 @@ async def test_invalid_value_is_rejected_at_every_stage(make_runtime: MakeRuntim
     rows = [*make_rows(), {"note": note}]
     with pytest.raises(aj.PayloadInvalid, match=message):
         echo.envelope(rows)
-    with pytest.raises(aj.ResultInvalid, match=message):
+    with pytest.raises(aj.errors.ResultInvalid, match=message):
         echo._definition.encode_result(rows)
     async with make_runtime(echo, dispatch_middleware=[set_note(note)]).client():
         with pytest.raises(aj.PayloadInvalid, match=message):
@@ -109,7 +109,7 @@ async def test_invalid_value_is_rejected_at_every_stage(make_runtime: MakeRuntim
 
 def test_depth_limit_of_a_result_is_exact() -> None:
     assert echo._definition.encode_result(nested(MAX_DEPTH))
-    with pytest.raises(aj.ResultInvalid, match="nested more than"):
+    with pytest.raises(aj.errors.ResultInvalid, match="nested more than"):
         echo._definition.encode_result(nested(MAX_DEPTH + 1))
 
 

@@ -68,7 +68,7 @@ def test_error_names_the_option() -> None:
         default.envelope(LARGE)
     with pytest.raises(aj.PayloadInvalid, match="at most 500,000 bytes"):
         Measure.envelope(Document(text=2 * LARGE))
-    with pytest.raises(aj.ResultInvalid, match="max_size= cannot exceed 4 MiB"):
+    with pytest.raises(aj.errors.ResultInvalid, match="max_size= cannot exceed 4 MiB"):
         echo._definition.encode_result("x" * MAX_SIZE)
 
 
@@ -125,7 +125,7 @@ async def test_chain_link_fails_until_its_limit_fits_its_input(make_runtime: Mak
 @pytest.mark.slow
 async def test_lists_omit_large_values(every_url: str) -> None:
     class HidesLongTexts:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.run is None or access.run.payload["text"] != LARGE + "y"
 
     keys = aj.Keys(aj.Keys.generate())

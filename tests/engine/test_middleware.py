@@ -47,9 +47,9 @@ class OwnTenantOnly:
     """A policy that restricts callers to their tenant, unless they have none."""
 
     def __init__(self) -> None:
-        self.requests: list[aj.Access] = []
+        self.requests: list[aj.types.Access] = []
 
-    async def allows(self, access: aj.Access) -> bool:
+    async def allows(self, access: aj.types.Access) -> bool:
         self.requests.append(access)
         return access.caller in (None, access.tenant)
 
@@ -58,7 +58,7 @@ class Denies:
     def __init__(self, *actions: str) -> None:
         self.actions = actions
 
-    def allows(self, access: aj.Access) -> bool:
+    def allows(self, access: aj.types.Access) -> bool:
         return access.action not in self.actions
 
 
@@ -69,18 +69,18 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
             acme_run = await double.dispatch(Work(n=1))
         with aj.tenant("rival"):
             rival_run = await double.dispatch(Work(n=2))
-            with pytest.raises(aj.PolicyDenied, match="denied the 'enqueue' action on 'test:double'"):
+            with pytest.raises(aj.errors.PolicyDenied, match="denied the 'enqueue' action on 'test:double'"):
                 await double.dispatch(Work(), tenant="acme")
         with aj.tenant("acme"):
             assert (await acme_run.run()).tenant == "acme"
             for forbidden in _run_operations(runtime, rival_run.id):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     await forbidden()
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.list()
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.list(tenant="rival")
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.count_by_state()
             assert [run.id for run in await runtime.runs.list(tenant="acme")] == [acme_run.id]
             assert (await runtime.runs.count_by_state(tenant="acme"))[aj.RunState.QUEUED] == 1
@@ -110,7 +110,7 @@ async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRunt
                 lambda: runtime.dispatch_many([first, dependent]),
                 lambda: runtime.dispatch(replaying),
             ):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     await forbidden()
             follower = await double.options(after=acme_run.id).dispatch(Work(n=2))
             assert await follower.result(timeout=60) == 4
@@ -139,7 +139,7 @@ async def test_a_handler_waits_only_for_runs_that_it_may_read(make_runtime: Make
 class HidesRival:
     """A policy that allows everything except access to one tenant's runs."""
 
-    def allows(self, access: aj.Access) -> bool:
+    def allows(self, access: aj.types.Access) -> bool:
         return access.tenant != "rival"
 
 
@@ -204,7 +204,7 @@ async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, a
         for name, calls in operations.items():
             for call in calls:
                 if name == action:
-                    with pytest.raises(aj.PolicyDenied):
+                    with pytest.raises(aj.errors.PolicyDenied):
                         await call()
                 else:
                     with suppress(aj.RunStateConflict):  # The run's state is irrelevant here.
@@ -219,21 +219,21 @@ async def test_any_policy_failure_denies_access(
         monkeypatch.setattr(policies, "POLICY_TIMEOUT", 0.05)
 
     class Late:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             time.sleep(0.1)
             return True
 
     class Broken:
-        async def allows(self, access: aj.Access) -> Any:
+        async def allows(self, access: aj.types.Access) -> Any:
             if behavior == "error":
                 raise RuntimeError("the directory is down: password=hunter2")
             if behavior == "never":
                 await asyncio.sleep(60)
             return "yes" if behavior == "a yes" else None
 
-    policy: aj.Policy = Late() if behavior == "late" else Broken()
+    policy: aj.types.Policy = Late() if behavior == "late" else Broken()
     async with make_runtime(double, policy=policy).client() as runtime:
-        with pytest.raises(aj.PolicyDenied) as denied:
+        with pytest.raises(aj.errors.PolicyDenied) as denied:
             await double.dispatch(Work())
         assert "hunter2" not in str(denied.value)
     async with make_runtime(double).client() as runtime:
@@ -242,11 +242,11 @@ async def test_any_policy_failure_denies_access(
 
 async def test_bulk_dispatch_is_denied_atomically(make_runtime: MakeRuntime) -> None:
     class NoSevens:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.envelope is None or access.envelope.payload["n"] != 7
 
     async with make_runtime(double, policy=NoSevens()).client() as runtime:
-        with pytest.raises(aj.PolicyDenied, match="Envelope 1"):
+        with pytest.raises(aj.errors.PolicyDenied, match="Envelope 1"):
             await runtime.dispatch_many([double.envelope(Work(n=n)) for n in (1, 7, 3)])
         assert len(await runtime.runs.list()) == 0
 
@@ -324,10 +324,10 @@ async def test_middleware_can_change_result_fail_and_set_context(make_runtime: M
 async def test_dispatch_middleware_can_modify_observe_and_reject(make_runtime: MakeRuntime) -> None:
     seen: list[str] = []
 
-    async def stamp(envelope: aj.Envelope, call_next: Any) -> aj.Accepted:
+    async def stamp(envelope: aj.Envelope, call_next: Any) -> aj.types.Accepted:
         if envelope.payload == {"n": 13}:
             raise aj.InvalidOption("unlucky")
-        accepted: aj.Accepted = await call_next(envelope.model_copy(update={"tags": ("stamped",)}))
+        accepted: aj.types.Accepted = await call_next(envelope.model_copy(update={"tags": ("stamped",)}))
         seen.append(accepted.run_id)
         return accepted
 
@@ -346,8 +346,8 @@ async def test_dispatch_middleware_can_modify_observe_and_reject(make_runtime: M
 
 
 async def test_envelope_from_middleware_is_validated(make_runtime: MakeRuntime) -> None:
-    async def invalidate(envelope: aj.Envelope, call_next: Any) -> aj.Accepted:
-        accepted: aj.Accepted = await call_next(envelope.model_copy(update={"payload": {"n": "many"}}))
+    async def invalidate(envelope: aj.Envelope, call_next: Any) -> aj.types.Accepted:
+        accepted: aj.types.Accepted = await call_next(envelope.model_copy(update={"payload": {"n": "many"}}))
         return accepted
 
     async with make_runtime(double, dispatch_middleware=[invalidate]).client() as runtime:
@@ -369,9 +369,9 @@ def test_middleware_must_be_async_function(kind: str) -> None:
 
 @pytest.mark.slow
 async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> None:
-    observed: list[aj.Observation] = []
+    observed: list[aj.types.Observation] = []
 
-    async def until(*events: str, run_id: str | None) -> list[aj.Observation]:
+    async def until(*events: str, run_id: str | None) -> list[aj.types.Observation]:
         async with asyncio.timeout(60):
             while True:
                 matching = [observation for observation in observed if observation.run_id == run_id]
@@ -429,13 +429,13 @@ async def test_failing_or_hanging_observer_does_not_affect_others(
     monkeypatch.setattr(observers_module, "CALL_TIMEOUT", 0.05)
     observed: list[str] = []
 
-    def broken(observation: aj.Observation) -> None:
+    def broken(observation: aj.types.Observation) -> None:
         raise RuntimeError("no")
 
-    async def slow(observation: aj.Observation) -> None:
+    async def slow(observation: aj.types.Observation) -> None:
         await asyncio.sleep(60)
 
-    def good(observation: aj.Observation) -> None:
+    def good(observation: aj.types.Observation) -> None:
         observed.append(observation.event)
 
     async with make_runtime(double, observers=[broken, slow, good]):

@@ -22,7 +22,7 @@ async def test_logs_that_run_succeeded_without_result(tmp_path: Path, caplog: py
     caplog.set_level(logging.WARNING)
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[order]):
         run = await order.dispatch(1)
-        with pytest.raises(aj.ResultInvalid):
+        with pytest.raises(aj.errors.ResultInvalid):
             await run.result(timeout=60)
     assert re.search(r"attempt 1 succeeded after \S+ s, but its result could not be stored: ResultInvalid", caplog.text)
 
@@ -93,7 +93,7 @@ async def test_batch_fails_when_its_chain_has_missing_result(runtime: aj.Runtime
     async with runtime.batch("documents", catch=notify.envelope()) as batch:
         await batch.dispatch(aj.chain(extract.step(), index.step(document=1)))
     await clock.advance(5)
-    assert (await batch.progress()).state is aj.BatchState.FAILED
+    assert (await batch.progress()).state is aj.types.BatchState.FAILED
     assert calls == ["extract", "notify"]
 
 

@@ -154,7 +154,7 @@ class Bench:
                 started = [
                     attempt
                     for attempt in run_attempts
-                    if attempt.actor is not None or attempt.outcome is not aj.Outcome.INTERRUPTED
+                    if attempt.actor is not None or attempt.outcome is not aj.types.Outcome.INTERRUPTED
                 ]
                 if len(started) > max_attempts:
                     errors.append(f"{run_id}: took {len(started)} attempts: {run_attempts}")

@@ -129,7 +129,7 @@ async def has_worker_count(bench: Bench, number: int) -> bool:
 
 async def are_rescued(bench: Bench, runs: list[str]) -> bool:
     attempts = [await bench.client.runs.attempts(run_id) for run_id in runs]
-    return all(run_attempts[0].outcome is aj.Outcome.LOST for run_attempts in attempts)
+    return all(run_attempts[0].outcome is aj.types.Outcome.LOST for run_attempts in attempts)
 
 
 async def test_runs_of_partitioned_host_are_rescued_by_another(bench: Bench) -> None:
@@ -155,7 +155,7 @@ async def test_runs_of_partitioned_host_are_rescued_by_another(bench: Bench) -> 
         await bench.check_history(120)
         for run_id in runs:
             outcomes = [attempt.outcome for attempt in await bench.client.runs.attempts(run_id)]
-            assert outcomes == [aj.Outcome.LOST, aj.Outcome.SUCCEEDED]
+            assert outcomes == [aj.types.Outcome.LOST, aj.types.Outcome.SUCCEEDED]
         assert isolated.returncode is None
         for process in (isolated, rescuer):
             await kill_process(process)

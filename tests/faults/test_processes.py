@@ -83,7 +83,7 @@ async def test_frozen_worker_is_fenced_when_it_resumes(bench: Bench) -> None:
     await bench.wait_until_finished(150)
     for run_id in owned:
         outcomes = [attempt.outcome for attempt in await bench.client.runs.attempts(run_id)]
-        assert outcomes == [aj.Outcome.LOST, aj.Outcome.SUCCEEDED]
+        assert outcomes == [aj.types.Outcome.LOST, aj.types.Outcome.SUCCEEDED]
     # The process continues as a worker under a new ID.
     await bench.dispatch_many(50, Work(seconds=0.3))
     await bench.wait_until_finished(60)

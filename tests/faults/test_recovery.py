@@ -58,5 +58,5 @@ async def test_poison_run_kills_five_workers_and_interrupts_others_at_most_twice
     assert (await bench.client.runs.get(poison)).reason == "poison"
     for run_id in healthy:
         outcomes = [attempt.outcome for attempt in await bench.client.runs.attempts(run_id)]
-        assert outcomes[-1] is aj.Outcome.SUCCEEDED
-        assert outcomes.count(aj.Outcome.LOST) <= 2
+        assert outcomes[-1] is aj.types.Outcome.SUCCEEDED
+        assert outcomes.count(aj.types.Outcome.LOST) <= 2

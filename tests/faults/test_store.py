@@ -137,4 +137,4 @@ async def test_concurrent_rescuers_rescue_each_run_once(bench: Bench) -> None:
     for run_id in lost:
         outcomes = [attempt.outcome for attempt in await bench.client.runs.attempts(run_id)]
         # In between, a worker may have prefetched and released the run.
-        assert (outcomes[0], outcomes[-1]) == (aj.Outcome.LOST, aj.Outcome.SUCCEEDED)
+        assert (outcomes[0], outcomes[-1]) == (aj.types.Outcome.LOST, aj.types.Outcome.SUCCEEDED)

@@ -56,7 +56,7 @@ def process(items: list[Item], ctx: aj.JobContext) -> list[Receipt | Exception]:
     ]
 
 
-OPTIONS: aj.JobOptions = {"retries": 1, "retry_delay": 1}
+OPTIONS: aj.types.JobOptions = {"retries": 1, "retry_delay": 1}
 
 
 @aj.job("chunks:async", chunk=aj.Chunk(4), **OPTIONS)

@@ -604,7 +604,7 @@ async def test_canceled_chain_is_replayed_once(runtime: aj.Runtime, clock: aj.Vi
 @pytest.mark.slow
 async def test_replay_is_skipped_after_concurrent_retry(url: str, clock: aj.VirtualClock) -> None:
     class RetriesFirst:
-        async def allows(self, access: aj.Access) -> bool:
+        async def allows(self, access: aj.types.Access) -> bool:
             if access.action == "replay":
                 await runtime.runs.retry(dead.id)
                 await clock.advance(1)

@@ -55,7 +55,7 @@ async def clean_up() -> None:
 JOBS = (part, total, alert, clean_up)
 
 
-async def ended(runtime: aj.Runtime, batch: aj.Batch) -> aj.BatchInfo:
+async def ended(runtime: aj.Runtime, batch: aj.types.Batch) -> aj.types.BatchInfo:
     async with asyncio.timeout(60):
         return [info async for info in runtime.batches.events(batch.id)][-1]
 
@@ -85,7 +85,7 @@ async def test_batch_continues_after_failed_runs_are_retried(make_runtime: MakeR
         assert seen in (["alert, 2 failed", "clean-up"], ["alert, 1 failed", "clean-up"])
         for _ in range(2):  # The second retry is a no-op.
             await runtime.batches.retry(batch.id)
-            assert (await ended(runtime, batch)).state is aj.BatchState.SUCCEEDED
+            assert (await ended(runtime, batch)).state is aj.types.BatchState.SUCCEEDED
             assert seen[2:] == ["total 0", "clean-up"]
 
 
@@ -95,10 +95,10 @@ async def test_batch_continues_without_deleted_runs(make_runtime: MakeRuntime) -
         async with runtime.batch("sum", then=total) as batch:
             for n in (-1, 3):
                 await batch.dispatch(part, Part(n=n))
-        assert (await ended(runtime, batch)).state is aj.BatchState.FAILED
+        assert (await ended(runtime, batch)).state is aj.types.BatchState.FAILED
         await runtime.runs.delete_many(batch=batch.id, state="dead_lettered")
         async with asyncio.timeout(60):
-            while (await batch.progress()).state is not aj.BatchState.SUCCEEDED:
+            while (await batch.progress()).state is not aj.types.BatchState.SUCCEEDED:
                 await asyncio.sleep(0.05)
         assert seen == ["total 3"]
 
@@ -115,7 +115,7 @@ async def test_empty_batch_finishes_immediately_and_error_leaves_batch_open(make
                 await (await first.dispatch(part, Part(n=7))).result(timeout=60)
                 raise LookupError
         await asyncio.sleep(0.1)
-        assert (await runtime.batches.get(first.id)).state is aj.BatchState.OPEN
+        assert (await runtime.batches.get(first.id)).state is aj.types.BatchState.OPEN
         async with runtime.batch("import", key="2026-12", then=total) as again:
             await again.dispatch(part, Part(n=8))
         assert again.id == first.id
@@ -131,7 +131,7 @@ async def test_inner_batch_counts_until_its_callbacks_finish(make_runtime: MakeR
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("outer", then=clean_up) as outer, outer.batch("inner", then=total) as inner:
             await inner.dispatch(part, Part(n=-5))
-        assert (await ended(runtime, inner)).state is aj.BatchState.FAILED
+        assert (await ended(runtime, inner)).state is aj.types.BatchState.FAILED
         info = await ended(runtime, outer)
         assert (info.state, info.failed, info.total) == ("failed", 1, 1)
         assert seen == []
@@ -167,7 +167,7 @@ async def test_a_virtual_clock_waits_for_batches(make_runtime: MakeRuntime) -> N
         assert ((await batch.progress()).done, seen) == (2, [])
         await clock.advance(minutes=2)
         assert seen == ["total 3"]
-        assert (await batch.progress()).state is aj.BatchState.SUCCEEDED
+        assert (await batch.progress()).state is aj.types.BatchState.SUCCEEDED
 
 
 async def test_rejects_callback_that_requires_arguments(make_runtime: MakeRuntime) -> None:

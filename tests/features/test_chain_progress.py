@@ -32,9 +32,9 @@ class Stages:
     async def dispatch(self) -> aj.RunHandle[None]:
         return await aj.chain(self.job.step("a"), self.job.step("b"), self.job.step("c")).dispatch()
 
-    async def follow(self, handle: aj.RunHandle[None]) -> list[aj.HistoryEntry]:
+    async def follow(self, handle: aj.RunHandle[None]) -> list[aj.types.HistoryEntry]:
         """Stream the events, releasing each stage once its progress has been seen."""
-        entries: list[aj.HistoryEntry] = []
+        entries: list[aj.types.HistoryEntry] = []
         async for entry in handle.events():
             entries.append(entry)
             if entry.event == "progress" and entry.detail["message"] in ("a", "b", "c"):
@@ -135,7 +135,7 @@ async def test_progress_of_an_unreadable_link_is_hidden(make_runtime: MakeRuntim
     hidden: set[str | None] = set()
 
     class HideTenants:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.tenant not in hidden
 
     async with make_runtime(stages.job, grace=0, policy=HideTenants()):

@@ -36,7 +36,7 @@ def make_items(count: int = 4, second: str = "") -> list[Item]:
     return [Item(n=n, action=second if n == 1 else "", pin=f"hidden-{n}") for n in range(count)]
 
 
-async def finish(harness: JobHarness, handles: Sequence[aj.RunHandle[Any]]) -> list[aj.Run]:
+async def finish(harness: JobHarness, handles: Sequence[aj.RunHandle[Any]]) -> list[aj.types.Run]:
     async def has_finished() -> bool:
         await harness.advance(1)
         return all([(await handle.run()).finished_at for handle in handles])
@@ -45,16 +45,16 @@ async def finish(harness: JobHarness, handles: Sequence[aj.RunHandle[Any]]) -> l
     return [await handle.run() for handle in handles]
 
 
-async def perform(url: str, job: Any, envelopes: Sequence[aj.Envelope], **options: Any) -> list[aj.Run]:
+async def perform(url: str, job: Any, envelopes: Sequence[aj.Envelope], **options: Any) -> list[aj.types.Run]:
     async with JobHarness(job, store=url, **options) as harness:
         return await finish(harness, await harness.runtime.dispatch_many(envelopes))
 
 
-def calls(runs: Sequence[aj.Run]) -> list[list[int]]:
+def calls(runs: Sequence[aj.types.Run]) -> list[list[int]]:
     return sorted(map(list, {tuple(run.result["chunk"]) for run in runs if run.result}))
 
 
-def states(runs: Sequence[aj.Run]) -> list[str]:
+def states(runs: Sequence[aj.types.Run]) -> list[str]:
     return [run.state for run in runs]
 
 

@@ -274,7 +274,7 @@ async def test_only_plaintext_fields_are_visible_without_key(with_keys: OpenRunt
         assert (run.errors[0].name, run.corruption) == ("ConnectionError", None)
         assert "ACTORJOBS_ENCRYPTION_KEYS" in (await runtime.runs.explain(run_id)).reasons[-1]
         for operation in (runtime.runs.handle(run_id, run.job).result, partial(runtime.runs.replay, run_id)):
-            with pytest.raises(aj.EncryptionKeyMissing, match=aj.Keys(OLD).ids[0]):
+            with pytest.raises(aj.errors.EncryptionKeyMissing, match=aj.Keys(OLD).ids[0]):
                 await operation()
 
 
@@ -318,7 +318,7 @@ async def test_privacy_finds_and_erases_encrypted_data(with_keys: OpenRuntime, c
         async with runtime.batch("two", then=[mail.envelope(EMAIL), mail.envelope("grace@example.com")]) as batch:
             await batch.dispatch(public.options(delay=60), "later")
     async with with_keys(NEW).client() as runtime:
-        with pytest.raises(aj.EncryptionKeyMissing):
+        with pytest.raises(aj.errors.EncryptionKeyMissing):
             await runtime.privacy.find(where)
     async with with_keys(OLD) as runtime:
         erased = await runtime.privacy.erase(where, confirm=True)

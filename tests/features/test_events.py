@@ -122,7 +122,7 @@ async def test_a_lost_run_cannot_be_completed(sqlite_url: str) -> None:
         async with AsyncSession(runtime.store.engine) as session:
             try:
                 await ctx.complete_in(session)
-            except aj.LeaseLost as error:
+            except aj.errors.LeaseLost as error:
                 errors.append(str(error))
                 raise
 

@@ -87,7 +87,7 @@ async def test_first_success_gets_an_attempt_row_only_if_it_logged(every_url: st
         [line] = await runtime.runs.logs(run.id)
         assert (line.attempt, line.level, line.logger) == (1, "INFO", "actorjobs.job")
         [attempt] = await runtime.runs.attempts(run.id)
-        assert attempt.outcome is aj.Outcome.SUCCEEDED
+        assert attempt.outcome is aj.types.Outcome.SUCCEEDED
         assert attempt.actor is not None
         assert [entry.event for entry in await runtime.runs.history(run.id)] == ["accepted", "started", "succeeded"]
         await runtime.runs.delete(run.id)

@@ -23,7 +23,7 @@ class Report(BaseModel):
 class Recorder:
     """A job that records the scheduled time and start time of each run."""
 
-    def __init__(self, clock: aj.Clock, seconds: float = 0.0) -> None:
+    def __init__(self, clock: aj.types.Clock, seconds: float = 0.0) -> None:
         self.ticks: list[datetime] = []
         self.started: list[datetime] = []
         self.runs: list[tuple[str, str]] = []
@@ -58,7 +58,7 @@ async def test_missed_ticks_are_observed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     job = Recorder(clock).job
     envelope = job.envelope(Report(), tenant="acme")
-    seen: list[aj.Observation] = []
+    seen: list[aj.types.Observation] = []
     async with make_runtime(job, clock=clock).client() as client:
         for name in ("late", "changed"):
             await client.schedules.put(aj.Schedule(name, job=envelope, every=3600))
@@ -109,7 +109,7 @@ async def test_schedules_are_created_and_managed_at_runtime(make_runtime: MakeRu
         await runtime.schedules.delete("often")
         await clock.advance(days=1)
         assert len(recorder.ticks) == 4
-        with pytest.raises(aj.UnknownSchedule):
+        with pytest.raises(aj.errors.UnknownSchedule):
             await runtime.schedules.run_now("often")
 
 
@@ -165,7 +165,7 @@ async def test_schedule_rejected_by_database_does_not_block_others(
 @pytest.mark.slow
 async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) -> None:
     class OwnTenant:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.tenant == access.caller
 
     clock = aj.VirtualClock(NEW_YEAR)
@@ -188,7 +188,7 @@ async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) ->
                 runtime.schedules.run_now("acme:daily"),
                 runtime.schedules.delete("acme:daily"),
             ):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     await denied
         await clock.advance(days=1)
         assert len(recorder.ticks) == 1

@@ -427,7 +427,7 @@ async def test_retry_reuses_batches_of_previous_attempt(runtime: aj.Runtime) -> 
     ids = await run.result(timeout=60)
     assert len(ids) == 2
     for batch_id in ids:
-        assert (await ended(runtime, aj.Batch(batch_id, runtime))).total == 3
+        assert (await ended(runtime, aj.types.Batch(batch_id, runtime))).total == 3
     assert sorted(seen) == sorted(["0-0", "0-1", "0-2", "1-0", "1-1", "1-2"])
     assert len(await runtime.batches.list(name="pages")) == 2
 
@@ -448,14 +448,14 @@ async def test_retry_can_skip_completed_work(runtime: aj.Runtime) -> None:
     ids = await (await load_rest.dispatch()).result(timeout=60)
     assert len(ids) == 2
     for batch_id in ids:
-        await ended(runtime, aj.Batch(batch_id, runtime))
+        await ended(runtime, aj.types.Batch(batch_id, runtime))
     assert sorted(seen) == ["x done", "y done"]
 
 
 @pytest.mark.slow
 async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
     class OwnTenant:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.tenant == access.caller
 
     seen.clear()
@@ -469,7 +469,7 @@ async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
                         work.options(after=batch).dispatch("good"),
                         batch.progress(),
                     ):
-                        with pytest.raises(aj.PolicyDenied):
+                        with pytest.raises(aj.errors.PolicyDenied):
                             await denied
                     assert await runtime.batches.list() == []
             assert (await ended(runtime, batch)).state == "succeeded"
@@ -479,14 +479,14 @@ async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
 @pytest.mark.slow
 async def test_read_only_caller_cannot_modify_batch(url: str) -> None:
     class ReadOnly:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             return access.caller is None or access.action == "read"
 
     async with aj.Runtime(store=url, jobs=[work], policy=ReadOnly()) as runtime, runtime.batch("b") as batch:
         with aj.tenant("support"):
             assert (await runtime.batches.get(batch.id)).state == "open"
             for change in (runtime.batches.seal, runtime.batches.cancel, runtime.batches.retry):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     await change(batch.id)
         assert (await runtime.batches.get(batch.id)).state == "open"
 
@@ -496,7 +496,7 @@ async def test_retry_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
     run = await load_plain.dispatch()
     ids = await run.result(timeout=60)
     [batch] = await runtime.batches.list(name="pages")
-    info = await ended(runtime, aj.Batch(batch.id, runtime))
+    info = await ended(runtime, aj.types.Batch(batch.id, runtime))
     assert (info.done, info.total) == (5, 5)
     assert len(set(ids)) == 4
     assert (await runtime.runs.get(ids[-1])).result == "first, then more"

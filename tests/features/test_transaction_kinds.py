@@ -97,7 +97,7 @@ async def count_runs(runtime: aj.Runtime) -> int:
 
 @pytest.mark.parametrize("begin", KINDS)
 async def test_writes_follow_the_transaction(postgres_url: str, begin: Begin) -> None:
-    async def in_own_task(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def in_own_task(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         return await asyncio.ensure_future(call_next(envelope))
 
     runtime = aj.Runtime(

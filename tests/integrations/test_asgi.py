@@ -174,7 +174,7 @@ async def connect_websocket(app: Starlette, query: bytes) -> list[Message]:
 
 async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> None:
     class OwnTenantOnly:
-        async def allows(self, access: aj.Access) -> bool:
+        async def allows(self, access: aj.types.Access) -> bool:
             return access.caller == access.tenant == "acme"
 
     async def list_runs(request: Request) -> JSONResponse:
@@ -187,7 +187,7 @@ async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> 
         ids = [(await http.get(path, params={"tenant": "acme"})).json() for path in ("/task", "/thread")]
         assert sorted((await http.get("/runs", params={"tenant": "acme"})).json()) == sorted(ids)
         for path in ("/task", "/thread", "/runs"):
-            with pytest.raises(aj.PolicyDenied):
+            with pytest.raises(aj.errors.PolicyDenied):
                 await http.get(path, params={"tenant": "globex"})
 
 
@@ -286,7 +286,7 @@ async def test_app_starts_while_the_store_is_unavailable(postgres_server: str, p
         await allow_connections(False)
         async with make_client(make_app(runtime)):
             assert "store" in runtime.health
-        with pytest.raises(aj.NoRuntime):
+        with pytest.raises(aj.errors.NoRuntime):
             await echo.dispatch("after the end")
         async with make_client(make_app(runtime, embed=True)) as http:
             for path in ("/task", "/thread"):

@@ -54,7 +54,7 @@ async def get_resource() -> AsyncGenerator[str]:
 Resource = Annotated[str, Depends(get_resource)]
 
 
-async def perform(make_runtime: MakeRuntime, job: Any, *args: Any, **options: Any) -> aj.Run:
+async def perform(make_runtime: MakeRuntime, job: Any, *args: Any, **options: Any) -> aj.types.Run:
     async with make_runtime(job, **options) as runtime:
         return await runtime.runs.wait((await job.dispatch(*args)).id, timeout=TIMEOUT_SECONDS)
 

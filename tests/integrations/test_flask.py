@@ -55,7 +55,7 @@ def make_app() -> Iterator[MakeApp]:
         extension.close()
 
 
-def list_runs(app: Flask) -> list[aj.Run]:
+def list_runs(app: Flask) -> list[aj.types.Run]:
     runtime: aj.Runtime = app.extensions["actorjobs"].runtime
     with app.app_context():
         return list(runtime.run_sync(runtime.runs.list))

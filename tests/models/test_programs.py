@@ -201,13 +201,13 @@ class Player:
     async def _difference(self, writer: Writer, names: dict[str, Any]) -> str | None:
         open_batches: dict[str, AsyncExitStack] = {}
 
-        async def fill(batch: AbstractAsyncContextManager[aj.Batch]) -> aj.Batch:
+        async def fill(batch: AbstractAsyncContextManager[aj.types.Batch]) -> aj.types.Batch:
             stack = AsyncExitStack()
             entered = await stack.enter_async_context(batch)
             open_batches[entered.id] = stack
             return entered
 
-        async def seal(batch: aj.Batch) -> None:
+        async def seal(batch: aj.types.Batch) -> None:
             await open_batches.pop(batch.id).aclose()
 
         names |= {**globals(), "r": self.runtime, "clock": self.clock, "fill": fill, "seal": seal}

@@ -47,7 +47,7 @@ async def test_reads_verify_claim(every_url: str) -> None:
         assert await store.journal.exist([claim.fence]) == [False]
         assert await store.attempts.find_owned("me", {claim.run_id: 1}) == {claim.run_id}
         for read in (store.journal.load, store.journal.exist):
-            assert isinstance((await read([replace(claim, attempt=2).fence]))[0], aj.LeaseLost)
+            assert isinstance((await read([replace(claim, attempt=2).fence]))[0], aj.errors.LeaseLost)
         await store.attempts.settle([release_claim(claim)])
         assert not await store.attempts.find_owned("me", {claim.run_id: 1})
 

@@ -107,7 +107,7 @@ async def assert_nothing_written(runtime: aj.Runtime) -> None:
 @pytest.mark.slow_variants
 @pytest.mark.parametrize(("name", "value"), CASES, ids=[f"{name}-{index}" for index, (name, _) in enumerate(CASES)])
 async def test_invalid_option_is_rejected_at_every_entry_point(runtime: aj.Runtime, name: str, value: Any) -> None:
-    expected = aj.UnknownQueue if value == "wrok" else aj.InvalidOption
+    expected = aj.errors.UnknownQueue if value == "wrok" else aj.InvalidOption
     for dispatch in entry_points(runtime, {name: value}):
         with pytest.raises(expected) as raised:
             await dispatch()
@@ -148,9 +148,9 @@ async def test_manually_built_envelope_is_validated(runtime: aj.Runtime, name: s
     fields: dict[str, Any] = {"job": "bad:work", "queue": "work", "payload": {"n": 1}}
     bad = aj.Envelope(**fields | {name: value})
     good = aj.Envelope(**fields)
-    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.UnknownQueue)):
+    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue)):
         await runtime.dispatch(bad)
-    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.UnknownQueue), match="Envelope 1"):
+    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue), match="Envelope 1"):
         await runtime.dispatch_many([good, bad, good])
     await assert_nothing_written(runtime)
 
@@ -182,9 +182,9 @@ async def test_retry_policy_is_validated_on_construction() -> None:
 
 @pytest.mark.parametrize("name", ["__init__", "os.system", "Bad:Work", "bad:unknown", "", "a b", "x" * 200])
 async def test_a_job_is_found_by_its_name_and_never_imported(runtime: aj.Runtime, name: str) -> None:
-    with pytest.raises((aj.UnknownJob, aj.InvalidOption)):
+    with pytest.raises((aj.errors.UnknownJob, aj.InvalidOption)):
         runtime.envelope(name, {"n": 1})
-    with pytest.raises((aj.UnknownJob, aj.InvalidOption)):
+    with pytest.raises((aj.errors.UnknownJob, aj.InvalidOption)):
         await runtime.perform_envelope(aj.Envelope(job=name, queue="work", payload={}))
 
 
@@ -479,7 +479,7 @@ async def handlers(make_runtime: MakeRuntime) -> Any:
         yield runtime
 
 
-async def assert_dead_lettered(runtime: aj.Runtime, handle: aj.RunHandle[Any]) -> aj.Run:
+async def assert_dead_lettered(runtime: aj.Runtime, handle: aj.RunHandle[Any]) -> aj.types.Run:
     run = await runtime.runs.wait(handle.id, timeout=60)
     assert run.state is aj.RunState.DEAD_LETTERED
     assert await (await work.dispatch(Work(n=7))).result(timeout=60) == 7
@@ -524,13 +524,13 @@ async def test_handler_context_variables_do_not_leak(handlers: aj.Runtime) -> No
 
 async def test_registration_is_closed_once_pools_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(work) as runtime:
-        with pytest.raises(aj.RegistrationClosed):
+        with pytest.raises(aj.errors.RegistrationClosed):
             runtime.register(plain)
 
     @aj.job("bad:work")
     async def impostor() -> None: ...
 
-    with pytest.raises(aj.DuplicateJob, match="bad:work"):
+    with pytest.raises(aj.errors.DuplicateJob, match="bad:work"):
         make_runtime(work, impostor)
     for invalid in (5, "no.such.module", object(), lambda: None, aj.JobRef("x:y", Work, None)):
         with pytest.raises(aj.InvalidOption):
@@ -546,7 +546,7 @@ async def test_registration_is_closed_once_pools_run(make_runtime: MakeRuntime, 
         ({"queues": []}, "queues to be a dict"),
         ({"middleware": entry_points}, "middleware to be a list"),
         ({"observers": print}, "observers to be a list"),
-        ({"policy": aj.Access}, "not a class"),
+        ({"policy": aj.types.Access}, "not a class"),
         ({"policy": 5}, "allows\\(access\\) method"),
     ],
 )

@@ -41,14 +41,14 @@ async def wait_long(payload: Work, ctx: aj.JobContext) -> str:
 
 
 async def test_a_dispatch_needs_an_open_runtime(make_runtime: MakeRuntime) -> None:
-    with pytest.raises(aj.NoRuntime, match="open"):
+    with pytest.raises(aj.errors.NoRuntime, match="open"):
         await echo.dispatch(Work())
     runtime = make_runtime(echo)
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await runtime.dispatch(echo, Work())
     async with runtime:
         pass
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await echo.dispatch(Work())
 
 
@@ -58,7 +58,7 @@ async def test_dispatch_chooses_the_open_runtime_that_has_the_job(make_runtime: 
         assert await (await echo.dispatch(Work(n=1))).result(timeout=60) == 1
         assert (await first.runs.list())[0].namespace == "one"
         ref = aj.JobRef("test:unknown", Work, int)
-        with pytest.raises(aj.AmbiguousRuntime, match="2 runtimes"):
+        with pytest.raises(aj.errors.AmbiguousRuntime, match="2 runtimes"):
             await ref.dispatch(Work())
         with second.override():
             handle = await ref.dispatch(Work())
@@ -96,7 +96,7 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
     @aj.job("test:echo")
     async def impostor(payload: Work) -> None: ...
 
-    with pytest.raises(aj.DuplicateJob, match="test:echo"):
+    with pytest.raises(aj.errors.DuplicateJob, match="test:echo"):
         make_runtime(echo, impostor)
     with pytest.raises(aj.InvalidOption, match="the module does not exist"):
         make_runtime("no.such.module")
@@ -105,7 +105,7 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime("tests.runtime.test_runtime")
     assert {"test:echo", "test:wait", "test:wait-old"} <= set(runtime.job_names)
     async with runtime:
-        with pytest.raises(aj.RegistrationClosed):
+        with pytest.raises(aj.errors.RegistrationClosed):
             runtime.register(echo)
     runtime.register(echo)
 
@@ -118,7 +118,7 @@ async def test_an_alias_keeps_an_old_name_working(make_runtime: MakeRuntime) -> 
 
 async def test_unknown_queue_error_suggests_the_closest_name(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo, queues={"bulk": 2}) as runtime:
-        with pytest.raises(aj.UnknownQueue, match="'bulk'"):
+        with pytest.raises(aj.errors.UnknownQueue, match="'bulk'"):
             await echo.dispatch_to("bulkk", Work())
         handle = await echo.dispatch_to("bulk", Work(n=9))
         assert await handle.result(timeout=60) == 9
@@ -150,7 +150,7 @@ async def test_dispatch_many_is_atomic_and_identifies_the_invalid_envelope(make_
         bad = echo.envelope(Work(n=2), idempotency_key="taken")
         with pytest.raises(aj.IdempotencyConflict, match="Envelope 3"):
             await runtime.dispatch_many([*good, bad])
-        with pytest.raises(aj.UnknownQueue, match="Envelope 1"):
+        with pytest.raises(aj.errors.UnknownQueue, match="Envelope 1"):
             await runtime.dispatch_many([good[0], good[1].model_copy(update={"queue": "nowhere"})])
         assert sum((await runtime.runs.count_by_state()).values()) == 1
         assert len(await runtime.dispatch_many(good)) == 3
@@ -235,7 +235,7 @@ async def test_perform_envelope_runs_inline(make_runtime: MakeRuntime) -> None:
         await runtime.perform_envelope(get_tenant.envelope(Work(n=3600), timeout=0.05))
     with pytest.raises(aj.PayloadInvalid):
         await runtime.perform_envelope(get_tenant.envelope(Work()).model_copy(update={"payload": {"n": "x"}}))
-    with pytest.raises(aj.UnknownJob):
+    with pytest.raises(aj.errors.UnknownJob):
         await runtime.perform_envelope(echo.envelope(Work()))
 
 
@@ -295,7 +295,7 @@ async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) 
         await until(lambda: runtime.statistics()["waiting"].is_paused)
         explained = await runtime.runs.explain(handle.id)
         assert (explained.run.state, explained.status) == (aj.RunState.QUEUED, "paused")
-        with pytest.raises(aj.UnknownQueue, match="'waiting'"):
+        with pytest.raises(aj.errors.UnknownQueue, match="'waiting'"):
             await runtime.queues.pause("waitin")
         await runtime.queues.resume("waiting")
         assert await handle.result(timeout=60) == "waited"
@@ -343,7 +343,7 @@ async def test_shutdown_finishes_short_runs_and_releases_the_rest(make_runtime: 
         run = await runtime.runs.get(long.id)
         [attempt] = await runtime.runs.attempts(long.id)
     assert (run.state, run.attempt, run.failures) == (aj.RunState.QUEUED, 1, 0)
-    assert attempt.outcome is aj.Outcome.INTERRUPTED
+    assert attempt.outcome is aj.types.Outcome.INTERRUPTED
 
 
 async def test_app_context_is_entered_once_and_exited_in_the_same_task(make_runtime: MakeRuntime) -> None:
@@ -472,7 +472,7 @@ async def test_handle_works_after_the_runtime_reopens(make_runtime: MakeRuntime)
     async with runtime:
         handle = await echo.dispatch(Work(n=1))
         await handle.result(timeout=60)
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await handle.run()
     async with runtime.client():
         assert (await handle.run()).result == 1
@@ -564,7 +564,7 @@ async def test_close_finishes_despite_continuous_dispatching(make_runtime: MakeR
         async with runtime if performs else runtime.client():
             dispatching = asyncio.create_task(dispatch_forever())
             await asyncio.sleep(0.1)
-        with pytest.raises(aj.NoRuntime):
+        with pytest.raises(aj.errors.NoRuntime):
             await dispatching
 
 
@@ -580,7 +580,7 @@ async def test_waiting_ends_when_the_runtime_closes(make_runtime: MakeRuntime) -
         await followed.wait()
     async with asyncio.timeout(60):
         errors = await asyncio.gather(*waiting, return_exceptions=True)
-    assert [type(error) for error in errors] == [aj.NoRuntime] * 2
+    assert [type(error) for error in errors] == [aj.errors.NoRuntime] * 2
 
 
 async def test_only_some_concurrent_result_timeouts_include_a_diagnosis(make_runtime: MakeRuntime) -> None:
@@ -595,7 +595,7 @@ async def test_only_some_concurrent_result_timeouts_include_a_diagnosis(make_run
 def _dispatch_into(results: Any, store: str) -> None:
     try:
         results.put(echo.dispatch_sync(Work(n=1)).id)
-    except aj.NoRuntime as error:
+    except aj.errors.NoRuntime as error:
         results.put(str(error))
     try:
         with aj.Runtime(store=store, jobs=[echo]).client_sync():

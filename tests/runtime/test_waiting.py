@@ -104,7 +104,7 @@ async def test_watchers_of_a_batch_share_their_polls(sqlite_url: str) -> None:
         async with client.batch("one") as batch:
             await batch.dispatch(noop)
 
-        async def get_first_state() -> aj.BatchInfo:
+        async def get_first_state() -> aj.types.BatchInfo:
             async with aclosing(client.batches.events(batch.id)) as states:
                 return await anext(states)
 

@@ -123,12 +123,12 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
         expect(ledger, holds, "uniqueness", request, f"duplicates request {other.number}")
 
 
-def needs_payload(run: aj.Run) -> bool:
+def needs_payload(run: aj.types.Run) -> bool:
     """Return whether a chain link has refused an input from a distant version."""
     return "Replay this run with a complete payload" in (run.reason or "")
 
 
-def check_dead_letter(ledger: Ledger, request: Request, run: aj.Run) -> None:
+def check_dead_letter(ledger: Ledger, request: Request, run: aj.types.Run) -> None:
     """Check that a dead letter has had its tries."""
     calls = [call for call in ledger.calls if call.run_id == run.id]
     if request.kind == "resubmitted":
@@ -193,8 +193,8 @@ def check_rows(ledger: Ledger, request: Request, parts: list[int]) -> None:
     expect(ledger, holds, "transactions", request, f"wrote {parts}")
 
 
-def check_stream(ledger: Ledger, request: Request, run: aj.Run, entries: list[aj.StreamEntry]) -> None:
-    kept: list[aj.StreamEntry] = []
+def check_stream(ledger: Ledger, request: Request, run: aj.types.Run, entries: list[aj.types.StreamEntry]) -> None:
+    kept: list[aj.types.StreamEntry] = []
     for entry in entries:
         kept = [old for old in kept if old.id <= entry.keep_through] if entry.is_reset else [*kept, entry]
     values = [entry.value for entry in kept]

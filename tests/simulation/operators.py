@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import actorjobs as aj
+from actorjobs.admin import BulkResult
 from tests.simulation.cluster import Cluster
 from tests.simulation.features import FAILED, LATENCY, RETENTION, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect, needs_payload
@@ -45,19 +46,19 @@ class Operator:
     def _api(self) -> aj.Runtime:
         return self._cluster.client
 
-    async def list_runs(self, **criteria: Any) -> list[aj.Run]:
+    async def list_runs(self, **criteria: Any) -> list[aj.types.Run]:
         runs = list(await self._api.runs.list(limit=1000, search_seconds=60, **criteria))[::-1]
         for run in runs:
             if run.state == "dead_lettered":
                 check_dead_letter(self._ledger, self.request_of(run), run)
         return runs
 
-    def request_of(self, run: aj.Run) -> Request:
+    def request_of(self, run: aj.types.Run) -> Request:
         return self._ledger.requests[run.payload["number"]]
 
     async def _choose(
         self, states: Sequence[str], number: int, index: int, *, superseded: bool = False
-    ) -> aj.Run | None:
+    ) -> aj.types.Run | None:
         """Return a run of the request, or of the nearest request that has one."""
         # Replaying a superseded run would ask for a second copy of its work.
         runs = [run for run in await self.list_runs(state=states) if superseded or not run.replayed_as]
@@ -66,7 +67,7 @@ class Operator:
         return runs[index % len(runs)] if runs else None
 
     async def _apply(
-        self, verb: str, runs: Sequence[aj.Run], command: Callable[[], Awaitable[Any]]
+        self, verb: str, runs: Sequence[aj.types.Run], command: Callable[[], Awaitable[Any]]
     ) -> Exception | None:
         """Run a command that selects these runs, and return its refusal, if any."""
         ledger = self._ledger
@@ -79,7 +80,7 @@ class Operator:
             ledger.trace.append(f"refused: {error}")
             return error
         refused: set[str] = set()
-        if isinstance(result, aj.BulkResult):
+        if isinstance(result, BulkResult):
             ledger.trace += [f"refused: {message}" for _, message in result.failed]
             refused = {run_id for run_id, _ in result.failed}
             if verb == "delete":  # The result only counts the runs that were spared.
@@ -90,7 +91,7 @@ class Operator:
                 self._record(verb, run)
         return None
 
-    def _record(self, verb: str, run: aj.Run) -> None:
+    def _record(self, verb: str, run: aj.types.Run) -> None:
         ledger, owner = self._ledger, self.request_of(run)
         job = original_name(run.job) + run.meta.get("tick", "")
         is_owed = run.state == "running" or (run.state != "succeeded" and not run.replayed_as)
@@ -124,7 +125,7 @@ class Operator:
         if run := await self._choose(UNFINISHED, number, index):
             await self._cancel(run, flag)
 
-    async def _cancel(self, run: aj.Run, flag: str | None) -> Exception | None:
+    async def _cancel(self, run: aj.types.Run, flag: str | None) -> Exception | None:
         request = self.request_of(run)
         children = await self.list_runs(parent=run.id, state=UNFINISHED) if flag == "children" else []
         runs = [run, *(child for child in children if self.request_of(child) is request)]
@@ -146,7 +147,7 @@ class Operator:
     async def replay(self, number: int, index: int = 0, flag: str | None = None) -> None:
         await self.retry(number, index, flag, verb="replay")
 
-    async def _restore(self, verb: str, run: aj.Run, from_step: str | None) -> Exception | None:
+    async def _restore(self, verb: str, run: aj.types.Run, from_step: str | None) -> Exception | None:
         if from_step is not None:
             self.request_of(run).asked.add("from_step")
         return await self._apply(verb, [run], partial(getattr(self._api.runs, verb), run.id, from_step=from_step))
@@ -155,7 +156,7 @@ class Operator:
         if run := await self._choose(WAITING, number, index):
             await self._reschedule(run, SLEEP if flag == "later" else 0)
 
-    async def _reschedule(self, run: aj.Run, seconds: float) -> Exception | None:
+    async def _reschedule(self, run: aj.types.Run, seconds: float) -> Exception | None:
         run_at = self._cluster.clock.now() + timedelta(seconds=seconds)
         try:
             return await self._apply(
@@ -175,7 +176,7 @@ class Operator:
         if run := await self._choose((*UNFINISHED, *FAILED), number, index):
             await self.follow_advice(run, index)
 
-    async def follow_advice(self, run: aj.Run, index: int, verbs: Sequence[str] = tuple(STATES)) -> None:
+    async def follow_advice(self, run: aj.types.Run, index: int, verbs: Sequence[str] = tuple(STATES)) -> None:
         if needs_payload(run):
             if self._cluster.releases[0] is self._cluster.latest:
                 payload = self._cluster.latest.item(self.request_of(run))
@@ -300,7 +301,7 @@ class Operator:
     async def schedule(self, number: int, verb: str) -> None:
         request = self._ledger.requests.get(number)
         if request is not None and request.kind == "scheduled":
-            with suppress(aj.UnknownSchedule):
+            with suppress(aj.errors.UnknownSchedule):
                 await getattr(self._api.schedules, verb)(request.key)
             if verb in ("pause", "delete"):
                 request.withdrawn.add("schedule")

@@ -67,7 +67,7 @@ def test_every_option_and_action_is_simulated(database: Sqlite, monkeypatch: pyt
 
         monkeypatch.setattr(owner, name, record)
 
-    expected = {*aj.JobOptions.__annotations__, *aj.Options.__annotations__, "chunk"}
+    expected = {*aj.types.JobOptions.__annotations__, *aj.types.Options.__annotations__, "chunk"}
     for owner, name in ((aj, "job"), (type(get_release(()).job("plain")), "options")):
         spy(owner, name, lambda options: (option for option, value in options.items() if value not in (None, [])))
     for api in APIS:

@@ -84,13 +84,13 @@ class World:
                 await cluster.clock.settle()
         await cluster.supervise()
 
-    async def _heal(self) -> list[aj.Run]:
+    async def _heal(self) -> list[aj.types.Run]:
         """End all faults, approve all orders, and follow the advice for each dead letter."""
         for verb in ("recover", "roll_forward", "resume"):
             await self._perform((verb,))
         for number in self._ledger.requests:
             await self._operator.batch(number, "seal")
-        previous: list[aj.Run] = []
+        previous: list[aj.types.Run] = []
         for rounds_left in reversed(range(HEALING_ROUNDS)):
             for number, request in self._ledger.requests.items():
                 if request.effects["ship"] <= request.effects["refund"] or request.restored_in:
@@ -109,7 +109,7 @@ class World:
                 await self._cluster.clock.settle()
         return runs
 
-    async def _check(self, runs: list[aj.Run]) -> None:
+    async def _check(self, runs: list[aj.types.Run]) -> None:
         ledger, api = self._ledger, self._cluster.client
         for run in runs:
             request = self._operator.request_of(run)

@@ -49,7 +49,7 @@ async def test_only_incompatible_changes_are_rejected(scratch_url: str, stores: 
         " reason VARCHAR(9) NOT NULL, legacy INTEGER NOT NULL)",
     )
     for check in (store.check_schema, store.migrate, aj.Runtime(store=scratch_url).open):
-        with pytest.raises(aj.SchemaOutdated) as raised:
+        with pytest.raises(aj.errors.SchemaOutdated) as raised:
             await check()
         raised.match("column actorjobs_attempts.trace_id is missing")
         raised.match("table actorjobs_sessions is missing")
@@ -62,7 +62,7 @@ async def test_a_missing_unique_index_is_rejected(scratch_url: str, stores: Stor
     store = await stores.opened(scratch_url)
     table = " ON actorjobs_runs" if scratch_url.startswith("mysql") else ""
     await execute(store, f"DROP INDEX actorjobs_runs_key{table}")
-    with pytest.raises(aj.SchemaOutdated, match="unique index actorjobs_runs_key is missing"):
+    with pytest.raises(aj.errors.SchemaOutdated, match="unique index actorjobs_runs_key is missing"):
         await store.check_schema()
 
 

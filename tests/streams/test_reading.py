@@ -77,21 +77,21 @@ async def test_reader_does_not_wait_forever(make_runtime: MakeRuntime) -> None:
         await runtime.runs.delete(deleted.id)
         with pytest.raises(aj.RunNotFound):
             await anext(readers[0])
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await anext(readers[1])
 
 
 @pytest.mark.slow
 async def test_stream_is_private_to_its_tenant_and_namespace(make_runtime: MakeRuntime) -> None:
     class OwnTenant:
-        async def allows(self, access: aj.Access) -> bool:
+        async def allows(self, access: aj.types.Access) -> bool:
             return access.caller in (None, access.tenant)
 
     async with make_runtime(say, policy=OwnTenant()):
         with aj.tenant("acme"):
             run = await say.dispatch(["a"])
             assert await read(run) == "a"
-        with aj.tenant("other"), pytest.raises(aj.PolicyDenied):
+        with aj.tenant("other"), pytest.raises(aj.errors.PolicyDenied):
             await read(run)
     async with make_runtime(namespace="other").client() as runtime:
         with pytest.raises(aj.RunNotFound):
@@ -107,7 +107,7 @@ async def test_stream_is_encrypted_rotated_exported_and_erased(every_url: str, m
         await run.result(100)
         assert "@" not in str(await stored(runtime))
     async with aj.Runtime(store=every_url, encryption=aj.Keys(new)).client() as runtime:
-        with pytest.raises(aj.EncryptionKeyMissing):
+        with pytest.raises(aj.errors.EncryptionKeyMissing):
             await anext(runtime.runs.read_stream(run.id))
     async with aj.Runtime(store=every_url, jobs=[plain], encryption=aj.Keys(new, old)).client() as runtime:
         await runtime.rotate_keys()
@@ -125,7 +125,7 @@ async def test_corrupt_stream_is_an_error(make_runtime: MakeRuntime) -> None:
         await run.result(100)
         async with runtime.store.engine.begin() as connection:
             await connection.execute(text("UPDATE actorjobs_streams SET value = '7'"))
-        with pytest.raises(aj.ResultInvalid, match="corrupt"):
+        with pytest.raises(aj.errors.ResultInvalid, match="corrupt"):
             await read(run)
 
 

@@ -109,7 +109,7 @@ async def test_fake_context_records_the_stream() -> None:
     await sleepy(ctx)
     await sleepy(ctx)
     assert [entry.value for entry in ctx.stream] == list("abcde")
-    assert ctx.stream[1] == aj.StreamEntry(2, "plan", "b")
+    assert ctx.stream[1] == aj.types.StreamEntry(2, "plan", "b")
 
 
 @pytest.mark.slow
@@ -363,9 +363,9 @@ async def test_invalid_values_are_rejected(monkeypatch: pytest.MonkeyPatch) -> N
         with pytest.raises(aj.PayloadInvalid, match="tream value"):
             await ctx.write_stream(value)
     await ctx.write_stream(None)
-    with pytest.raises(aj.StreamFull):
+    with pytest.raises(aj.errors.StreamFull):
         await ctx.write_stream("a")
-    assert ctx.stream == [aj.StreamEntry(1, None, None)]
+    assert ctx.stream == [aj.types.StreamEntry(1, None, None)]
 
 
 async def test_thread_without_context_variables_is_rejected(make_runtime: MakeRuntime) -> None:

@@ -29,7 +29,7 @@ async def dispatch_candidate(runtime: aj.Runtime, envelope: aj.Envelope) -> str:
     return handle.id
 
 
-async def lose(runtime: aj.Runtime, run_id: str) -> aj.Run:
+async def lose(runtime: aj.Runtime, run_id: str) -> aj.types.Run:
     """Settle a run's attempt as if its worker had died."""
     attempts = runtime.store.attempts
     claims = await attempts.running((await runtime.runs.get(run_id)).claimed_by)

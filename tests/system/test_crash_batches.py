@@ -45,7 +45,7 @@ async def produce(runtime: aj.Runtime, rng: random.Random, deadline: float) -> t
 async def check_batch(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
     """Return the violations in a batch and its callbacks."""
     info = await runtime.batches.get(batch_id)
-    members = [run async for run in aj.Batch(batch_id, runtime).runs()]
+    members = [run async for run in aj.types.Batch(batch_id, runtime).runs()]
     if info.state != "succeeded" or info.done != info.total:
         return [f"{info}"]
     finished_at = max([run.finished_at for run in members if run.finished_at is not None], default=info.created_at)
@@ -56,7 +56,9 @@ async def check_batch(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
             errors.append(f"{info} has {len(callbacks)} callbacks for {kind}")
         for run in callbacks:
             succeeded = [
-                attempt for attempt in await runtime.runs.attempts(run.id) if attempt.outcome is aj.Outcome.SUCCEEDED
+                attempt
+                for attempt in await runtime.runs.attempts(run.id)
+                if attempt.outcome is aj.types.Outcome.SUCCEEDED
             ]
             if run.state != "succeeded" or len(succeeded) != 1:
                 errors.append(f"{kind} of {info} is {run.state} after {run.attempt} attempts")
@@ -86,7 +88,7 @@ async def test_each_callback_runs_once_when_workers_are_killed(system_store_url:
         try:
             await wait_until_finished(runtime, fleet)
             for batch_id in batches:  # Callback runs are created only when they are due.
-                await ended(runtime, aj.Batch(batch_id, runtime))
+                await ended(runtime, aj.types.Batch(batch_id, runtime))
             errors = [error for batch_id in batches for error in await check_batch(runtime, batch_id)]
             runs = [await runtime.runs.get(run_id) for run_id in chains]
             errors += [f"chain {run.id} is {run.state}: {run.result}" for run in runs if run.result != CHAIN_LENGTH]

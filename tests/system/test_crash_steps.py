@@ -24,7 +24,7 @@ CUSTOMERS = 30
 KILLS = round(SECONDS / KILL_INTERVAL)
 MESSAGE_SEQUENCES = (("1", "2"), ("1", "1", "2"), ("1", "2", "1"), ("1", "2", "2"))
 """The message sequences. The text of a message is also its key, so duplicates are dropped."""
-ABORTED_OUTCOMES = {aj.Outcome.LOST, aj.Outcome.INTERRUPTED}
+ABORTED_OUTCOMES = {aj.types.Outcome.LOST, aj.types.Outcome.INTERRUPTED}
 """The outcomes of an attempt whose worker was killed or stalled until it lost its lease."""
 
 
@@ -88,7 +88,7 @@ async def kill(fleet: Fleet, effects: Path, rng: random.Random) -> None:
 
 
 def check_run(
-    run: aj.Run, attempts: Sequence[aj.Attempt], run_effects: Mapping[int, Effects], bookings: Sequence[int]
+    run: aj.types.Run, attempts: Sequence[aj.types.Attempt], run_effects: Mapping[int, Effects], bookings: Sequence[int]
 ) -> Iterable[str]:
     """Yield the violations in a run.
 

@@ -73,7 +73,7 @@ async def test_the_run_stays_claimed_during_cleanup(every_url: str, tmp_path: Pa
         )
         output, _ = await worker.communicate()
         assert b"During cleanup: running" in output
-        assert [attempt.outcome for attempt in await runtime.runs.attempts(run.id)] == [aj.Outcome.INTERRUPTED]
+        assert [attempt.outcome for attempt in await runtime.runs.attempts(run.id)] == [aj.types.Outcome.INTERRUPTED]
         assert (await runtime.runs.explain(run.id)).status == "no worker"
 
 

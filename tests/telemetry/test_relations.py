@@ -156,7 +156,7 @@ async def test_explicit_traceparent_is_kept(traces: Traces, sqlite_url: str) -> 
 async def test_only_other_vendors_tracestate_reaches_the_handler(traces: Traces, sqlite_url: str) -> None:
     states: list[str] = []
 
-    async def around(ctx: aj.JobContext, call_next: aj.CallNext) -> object:
+    async def around(ctx: aj.JobContext, call_next: aj.types.CallNext) -> object:
         states.append(trace.get_current_span().get_span_context().trace_state.to_header())
         return await call_next()
 

@@ -421,6 +421,6 @@ async def test_lost_attempt_of_an_untraced_run_records_its_own_trace(traces: Tra
     assert lost.trace_id == f"{span.context.trace_id:032x}"
 
 
-async def _get_run(traces: Traces, url: str, run_id: str) -> aj.Run:
+async def _get_run(traces: Traces, url: str, run_id: str) -> aj.types.Run:
     async with traces.runtime(url, mail).client() as runtime:
         return await runtime.runs.get(run_id)

@@ -157,7 +157,7 @@ async def test_a_recorded_run_can_be_canceled_and_replayed() -> None:
 async def test_recording_stops_after_the_block_exits() -> None:
     with RecordingDispatcher() as recorded:
         pass
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await send.dispatch(Mail(to="ann"))
     recorded.assert_nothing_dispatched()
 

@@ -78,7 +78,7 @@ async def test_closing_cancels_a_handler_without_advancing_the_clock(sqlite_url:
         handle = await endless.dispatch()
         await started.wait()
     async with aj.Runtime(store=sqlite_url, namespace="closing").client() as client:
-        assert [attempt.outcome for attempt in await client.runs.attempts(handle.id)] == [aj.Outcome.INTERRUPTED]
+        assert [attempt.outcome for attempt in await client.runs.attempts(handle.id)] == [aj.types.Outcome.INTERRUPTED]
 
 
 async def test_dispatch_in_a_rollback_fixture_is_reported(postgres_url: str) -> None:

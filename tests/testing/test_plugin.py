@@ -56,7 +56,7 @@ async def test_recorded_jobs_works_alongside_a_runtime(recorded_jobs: RecordingD
 
 
 async def test_recording_does_not_leak_into_later_tests() -> None:
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await mail.dispatch(Mail(to="ada"))
 
 

@@ -4,25 +4,14 @@ from __future__ import annotations
 
 from typing import Any, assert_type
 
-from actorjobs import (
-    Accepted,
-    Access,
-    BatchInfo,
-    CallNext,
-    DispatchNext,
-    Envelope,
-    JobContext,
-    Observation,
-    Run,
-    RunState,
-    Schedule,
-)
+from actorjobs import Envelope, JobContext, RunState, Schedule
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._jobs.dispatch.chain import chain
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.run import RunFilter
 from actorjobs._runtime.runtime import Runtime
+from actorjobs.types import Accepted, Access, BatchInfo, CallNext, DispatchNext, Observation, Run
 
 from .good import (
     WELCOME,

@@ -83,7 +83,7 @@ class Shop:
     runtime: aj.Runtime
     browser: httpx.AsyncClient
 
-    async def finished_run(self, order_id: int, **options: object) -> aj.Run:
+    async def finished_run(self, order_id: int, **options: object) -> aj.types.Run:
         """Dispatch an order and return its run once it has finished."""
         payload = Order(id=order_id, email=f"{MARKUP}@example.org", pin=SECRET)
         handle = await self.runtime.dispatch(order, payload, **options)  # type: ignore[call-overload]

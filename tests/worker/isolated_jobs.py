@@ -392,7 +392,7 @@ def fork(payload: Work, ctx: aj.JobContext[Any]) -> str:
         try:
             ctx.log.warning("logged by a forked process")
             ctx.progress_sync(0.5)
-        except aj.ContextMissing:
+        except aj.errors.ContextMissing:
             os._exit(7)
         finally:
             os._exit(1)

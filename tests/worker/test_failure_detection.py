@@ -246,4 +246,4 @@ async def test_long_database_lock_does_not_cancel_the_only_workers_runs(
             await asyncio.sleep(1.8 * DEFAULT.cancel_after)
             writer.execute("ROLLBACK")
         assert await handle.result(timeout=60) == "done"
-        assert [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)] == [aj.Outcome.SUCCEEDED]
+        assert [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)] == [aj.types.Outcome.SUCCEEDED]

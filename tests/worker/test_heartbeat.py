@@ -127,12 +127,12 @@ async def open_test_store(url: object) -> Store:
 
 async def test_startup_error_is_raised_after_the_thread_has_exited() -> None:
     async def deny() -> Store:
-        raise aj.StorePermissionDenied("access denied")
+        raise aj.errors.StorePermissionDenied("access denied")
 
     lease_heartbeat = new_heartbeat(deny)
     # Block the loop, so that the error arrives after the thread has exited.
     asyncio.get_running_loop().call_soon(time.sleep, 0.3)
-    with pytest.raises(aj.StorePermissionDenied, match="access denied"):
+    with pytest.raises(aj.errors.StorePermissionDenied, match="access denied"):
         await lease_heartbeat.start()
     assert not lease_heartbeat._thread.is_alive()
 
@@ -336,7 +336,10 @@ async def test_zombie_is_canceled_and_its_result_is_dropped(make_runtime: MakeRu
         run = await handle.run()
     assert reasons == [aj.CancelReason.LOST]
     # The rescuer and the canceled handler race to record the first outcome.
-    assert outcomes in ([aj.Outcome.LOST, aj.Outcome.SUCCEEDED], [aj.Outcome.INTERRUPTED, aj.Outcome.SUCCEEDED])
+    assert outcomes in (
+        [aj.types.Outcome.LOST, aj.types.Outcome.SUCCEEDED],
+        [aj.types.Outcome.INTERRUPTED, aj.types.Outcome.SUCCEEDED],
+    )
     assert run.claimed_by not in dead
     assert run.result == 2
 

@@ -64,7 +64,7 @@ def is_fork_server(pid: int) -> bool:
         return False
 
 
-async def wait_for_outcomes(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
+async def wait_for_outcomes(handle: aj.RunHandle[Any]) -> tuple[aj.types.Run, list[aj.types.Outcome]]:
     from actorjobs._jobs.dispatch.routing import find_dispatcher
 
     runtime = find_dispatcher("any")
@@ -106,7 +106,7 @@ async def test_job_class_keeps_its_arguments_and_backoff(make_runtime: MakeRunti
         [child] = await asyncio.gather(handle.result(timeout=60), return_exceptions=True)
         run, outcomes = await wait_for_outcomes(handle)
     assert str(child).startswith("sales in fr, by ")
-    assert outcomes == [aj.Outcome.FAILED, aj.Outcome.FAILED, aj.Outcome.SUCCEEDED]
+    assert outcomes == [aj.types.Outcome.FAILED, aj.types.Outcome.FAILED, aj.types.Outcome.SUCCEEDED]
     assert run.errors[0].name == "CustomError"
     assert "in perform" in run.errors[0].stack
 
@@ -121,16 +121,16 @@ async def test_retry_policy_and_defaults_apply_in_a_child(make_runtime: MakeRunt
             (jobs.undeclared, 1, "permanent"),
         ):
             run, outcomes = await wait_for_outcomes(await job.dispatch(Work()))
-            assert (outcomes, run.reason) == ([aj.Outcome.FAILED] * attempts, reason)
+            assert (outcomes, run.reason) == ([aj.types.Outcome.FAILED] * attempts, reason)
 
 
 @pytest.mark.long
 async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: MakeRuntime) -> None:
     expected = {
-        "snooze": (aj.RunState.SUCCEEDED, [aj.Outcome.SNOOZED, aj.Outcome.SUCCEEDED], 0),
-        "later": (aj.RunState.SUCCEEDED, [aj.Outcome.FAILED, aj.Outcome.SUCCEEDED], 1),
-        "fail": (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED], 1),
-        "cancel": (aj.RunState.CANCELED, [aj.Outcome.CANCELED], 0),
+        "snooze": (aj.RunState.SUCCEEDED, [aj.types.Outcome.SNOOZED, aj.types.Outcome.SUCCEEDED], 0),
+        "later": (aj.RunState.SUCCEEDED, [aj.types.Outcome.FAILED, aj.types.Outcome.SUCCEEDED], 1),
+        "fail": (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED], 1),
+        "cancel": (aj.RunState.CANCELED, [aj.types.Outcome.CANCELED], 0),
     }
     async with make_runtime(jobs.send_signal, jobs.send_signal_sync, queues={"default": 2}):
         for action, (state, outcomes, failures) in expected.items():
@@ -151,7 +151,7 @@ async def test_large_and_invalid_results(make_runtime: MakeRuntime) -> None:
         assert await (await jobs.echo.dispatch(value)).result(timeout=60) == value
         run, outcomes = await wait_for_outcomes(await jobs.bad_result.dispatch(Work()))
         assert (outcomes, run.reason, run.errors[-1].name) == (
-            [aj.Outcome.SUCCEEDED],
+            [aj.types.Outcome.SUCCEEDED],
             "result rejected",
             "ResultInvalid",
         )
@@ -250,7 +250,7 @@ async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRunt
             await connection.execute(change, {"id": UUID(handle.id).bytes})
         await runtime.runs.reschedule(handle.id, datetime.now(UTC))
         run, outcomes = await wait_for_outcomes(handle)
-        assert (outcomes, run.reason, run.errors[-1].name) == ([aj.Outcome.FAILED], "permanent", "PayloadInvalid")
+        assert (outcomes, run.reason, run.errors[-1].name) == ([aj.types.Outcome.FAILED], "permanent", "PayloadInvalid")
 
 
 @pytest.mark.slow
@@ -285,13 +285,13 @@ async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime
             await until(lambda marker=marker: marker.exists() and marker.read_text())
             await handle.cancel()
             run, outcomes = await wait_for_outcomes(handle)
-            assert (run.state, outcomes) == (aj.RunState.CANCELED, [aj.Outcome.CANCELED])
+            assert (run.state, outcomes) == (aj.RunState.CANCELED, [aj.types.Outcome.CANCELED])
             assert not is_alive(int(marker.read_text()))
 
         await (await jobs.pid.dispatch()).result(timeout=60)  # A child that is still starting would not be killed.
         handle = await jobs.spin.options(timeout=1.5).dispatch(Work(argument=str(tmp_path / "late")))
         run, outcomes = await wait_for_outcomes(handle)
-        assert (run.state, outcomes) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
+        assert (run.state, outcomes) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.TIMED_OUT])
         assert run.errors[-1].name == "AttemptTimedOut"
         await until(lambda: not children())
 
@@ -309,7 +309,7 @@ async def test_shutdown_kills_the_child_and_releases_its_run(make_runtime: MakeR
     async with runtime.client():
         assert (await handle.run()).state is aj.RunState.QUEUED
         [attempt] = await runtime.runs.attempts(handle.id)
-        assert attempt.outcome is aj.Outcome.INTERRUPTED
+        assert attempt.outcome is aj.types.Outcome.INTERRUPTED
 
 
 @pytest.fixture
@@ -341,7 +341,7 @@ async def test_cancellation_during_startup_keeps_the_child(make_runtime: MakeRun
         handle = await jobs.pid.dispatch()
         await until(children)
         await handle.cancel()
-        assert (await wait_for_outcomes(handle))[1] == [aj.Outcome.CANCELED]
+        assert (await wait_for_outcomes(handle))[1] == [aj.types.Outcome.CANCELED]
         [child] = children()  # It is not ready yet.
         handle = await jobs.pid.dispatch()
         while (run := await handle.run()).claimed_at is None:
@@ -373,7 +373,7 @@ async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime)
         neighbor = await jobs.in_worker.dispatch()
         for index, (work, message) in enumerate(CRASHES):
             run, outcomes = await wait_for_outcomes(await (jobs.die_sync if index % 2 else jobs.die).dispatch(work))
-            assert outcomes == [aj.Outcome.FAILED]
+            assert outcomes == [aj.types.Outcome.FAILED]
             assert [(error.name, error.message) for error in run.errors] == [("ProcessDied", message)]
             assert (run.state, run.reason, run.lost_attempts) == (aj.RunState.DEAD_LETTERED, "exhausted", 0)
         assert not children()
@@ -395,7 +395,7 @@ async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRu
         handles = [await job.dispatch(work) for work in payloads for job in (jobs.die, jobs.die_sync)]
         for handle in handles:
             run, outcomes = await wait_for_outcomes(handle)
-            assert outcomes == [aj.Outcome.FAILED]
+            assert outcomes == [aj.types.Outcome.FAILED]
             assert [error.name for error in run.errors] == ["ProcessDied"]
             assert "exited unexpectedly with status 74" in run.errors[0].message
             assert run.errors[0].message.endswith(" (it probably closed file descriptors that it did not own).")
@@ -413,7 +413,7 @@ async def test_an_idle_child_that_dies_is_replaced(make_runtime: MakeRuntime) ->
         os.kill(first, signal.SIGKILL)
         second = await handle.result(timeout=60)
         _, outcomes = await wait_for_outcomes(handle)
-        assert (second != first, outcomes) == (True, [aj.Outcome.SUCCEEDED])
+        assert (second != first, outcomes) == (True, [aj.types.Outcome.SUCCEEDED])
 
 
 @pytest.mark.long
@@ -476,7 +476,7 @@ async def test_child_over_its_memory_limit_does_not_start(make_runtime: MakeRunt
 async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any, start_file: Path) -> None:
     async with make_runtime(jobs.pid, context=worker_only_context):
         run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
-    assert outcomes == [aj.Outcome.FAILED]
+    assert outcomes == [aj.types.Outcome.FAILED]
     assert run.errors[-1].message == "The child process did not start: ValueError: no children please"
     assert "in worker_only_context" in run.errors[-1].stack
 
@@ -651,7 +651,7 @@ async def test_children_die_with_their_worker(tmp_path: Path) -> None:
 
 
 def test_invalid_child_messages_are_rejected() -> None:
-    valid = protocol.encode_result_message(AttemptResult(outcome=aj.Outcome.FAILED, delay=1))
+    valid = protocol.encode_result_message(AttemptResult(outcome=aj.types.Outcome.FAILED, delay=1))
     assert protocol.decode_result_message(valid).delay == 1
     for invalid in (
         {"outcome": "lost"},
@@ -702,7 +702,7 @@ async def test_middleware_and_policy_stay_in_the_worker(make_runtime: MakeRuntim
         return f"{result}!" if isinstance(result, str) else result
 
     class Policy:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             callers.add(access.caller)
             return access.caller in (None, access.tenant)
 

@@ -27,7 +27,7 @@ class Recorder:
     def __init__(self) -> None:
         self.events: list[str] = []
 
-    def __call__(self, observation: aj.Observation) -> None:
+    def __call__(self, observation: aj.types.Observation) -> None:
         self.events.append(observation.event)
 
     async def until(self, *events: str) -> None:
@@ -36,7 +36,7 @@ class Recorder:
 
 def publish(observers: Observers, *events: str, **fields: Any) -> None:
     for event in events:
-        observers.changed(aj.Observation(event=event, at=datetime.now(UTC), **fields))
+        observers.changed(aj.types.Observation(event=event, at=datetime.now(UTC), **fields))
 
 
 @asynccontextmanager
@@ -68,7 +68,7 @@ def shorten(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return apply
 
 
-async def hangs(_observation: aj.Observation) -> None:
+async def hangs(_observation: aj.types.Observation) -> None:
     await asyncio.Event().wait()
 
 
@@ -79,7 +79,7 @@ class Stubborn:
         self.may_finish = asyncio.Event()
         self.events: list[str] = []
 
-    async def __call__(self, observation: aj.Observation) -> None:
+    async def __call__(self, observation: aj.types.Observation) -> None:
         self.events.append(observation.event)
         while not self.may_finish.is_set():
             try:
@@ -102,7 +102,7 @@ async def test_hanging_observer_is_canceled_and_gets_the_next_event(
     shorten("CALL_TIMEOUT")
     started: list[str] = []
 
-    async def slow(observation: aj.Observation) -> None:
+    async def slow(observation: aj.types.Observation) -> None:
         started.append(observation.event)
         await asyncio.Event().wait()
 
@@ -165,11 +165,11 @@ async def test_any_exception_fails_only_one_call(kind: type[BaseException], capl
     calls: list[str] = []
     recorder = Recorder()
 
-    def plain(observation: aj.Observation) -> None:
+    def plain(observation: aj.types.Observation) -> None:
         calls.append(f"plain {observation.event}")
         raise kind
 
-    async def later(observation: aj.Observation) -> None:
+    async def later(observation: aj.types.Observation) -> None:
         await asyncio.sleep(0)
         calls.append(f"later {observation.event}")
         raise kind
@@ -184,7 +184,7 @@ async def test_any_exception_fails_only_one_call(kind: type[BaseException], capl
 async def test_self_canceling_observer_gets_the_next_event() -> None:
     calls: list[str] = []
 
-    async def cancels(observation: aj.Observation) -> None:
+    async def cancels(observation: aj.types.Observation) -> None:
         calls.append(observation.event)
         task = asyncio.current_task()
         assert task is not None
@@ -197,7 +197,7 @@ async def test_self_canceling_observer_gets_the_next_event() -> None:
 
 
 async def test_blocking_sync_observer_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    def blocks(_secrets: Sequence[str], _observation: aj.Observation) -> None:
+    def blocks(_secrets: Sequence[str], _observation: aj.types.Observation) -> None:
         time.sleep(0.11)
 
     async with open_observers(partial(blocks, ["a secret"]), slow_async) as observers:
@@ -207,7 +207,7 @@ async def test_blocking_sync_observer_is_logged_once(caplog: pytest.LogCaptureFi
     assert "secret" not in record.getMessage()
 
 
-async def slow_async(_observation: aj.Observation) -> None:
+async def slow_async(_observation: aj.types.Observation) -> None:
     """Take a long time without blocking the event loop."""
     await asyncio.sleep(0.15)
 
@@ -216,7 +216,7 @@ async def test_slow_sync_observer_yields_to_others() -> None:
     recorder = Recorder()
     seen: list[int] = []
 
-    def slow(_observation: aj.Observation) -> None:
+    def slow(_observation: aj.types.Observation) -> None:
         seen.append(len(recorder.events))
         time.sleep(2 * observers_module.TURN_SECONDS)
 
@@ -243,7 +243,7 @@ async def test_error_message_is_redacted(make_runtime: MakeRuntime) -> None:
     async def login(api_key: str) -> None:
         raise ValueError(f"{api_key} is invalid for password=" + "hunter2")
 
-    seen: list[aj.Observation] = []
+    seen: list[aj.types.Observation] = []
     async with make_runtime(login, observers=[seen.append]) as runtime:
         await runtime.runs.wait((await login.dispatch("sk-12345")).id, 60)
     assert [(observation.error, observation.error_message) for observation in seen] == [
@@ -265,7 +265,7 @@ async def test_observer_can_dispatch_during_a_graceful_shutdown(make_runtime: Ma
     @aj.job("test:alert")
     async def alert() -> None: ...
 
-    async def observe(observation: aj.Observation) -> None:
+    async def observe(observation: aj.types.Observation) -> None:
         if observation.event == "interrupted":
             await asyncio.sleep(0.1)
             await alert.dispatch()

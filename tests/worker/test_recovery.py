@@ -160,7 +160,7 @@ async def test_runs_of_a_lost_claim_response_are_released_by_the_next_claim(
         handle = await echo.dispatch(1)
         assert await handle.result(TIMEOUT_SECONDS) == 1
         outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
-    assert outcomes == [aj.Outcome.INTERRUPTED, aj.Outcome.SUCCEEDED]
+    assert outcomes == [aj.types.Outcome.INTERRUPTED, aj.types.Outcome.SUCCEEDED]
 
 
 async def test_dispatch_timeout_retries_without_creating_a_duplicate(

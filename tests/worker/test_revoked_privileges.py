@@ -67,4 +67,4 @@ async def test_settlement_waits_for_restored_privileges_until_shutdown(
         async with runtime:
             assert await run.result(timeout=60) == "done"
             outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(run.id)]
-        assert outcomes == [aj.Outcome.LOST, aj.Outcome.SUCCEEDED]
+        assert outcomes == [aj.types.Outcome.LOST, aj.types.Outcome.SUCCEEDED]

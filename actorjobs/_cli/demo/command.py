@@ -239,7 +239,7 @@ async def print_report(runtime: aj.Runtime, *, verbose: bool) -> None:
     print_run(run, await runtime.runs.attempts(run.id), await runtime.runs.history(run.id))
 
 
-async def list_all_runs(runtime: aj.Runtime) -> list[aj.Run]:
+async def list_all_runs(runtime: aj.Runtime) -> list[aj.types.Run]:
     page = await runtime.runs.list(limit=1000)
     runs = list(page.runs)
     while page.cursor is not None:

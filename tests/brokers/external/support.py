@@ -121,14 +121,14 @@ def get_headers(message: DeliveredMessage) -> dict[str, Any]:
     return dict(message.header.properties.headers or {})
 
 
-async def wait_until_recorded(worker: aj.Runtime, messages: int) -> list[aj.Run]:
+async def wait_until_recorded(worker: aj.Runtime, messages: int) -> list[aj.types.Run]:
     """Wait until the worker has recorded this many job messages, and return all runs."""
     await until(lambda: sum(notifier_of(worker).stats.external_jobs.values()) >= messages)
     assert notifier_of(worker).stats.external_jobs["recorded"] == messages
     return list(await worker.runs.list(limit=1000))
 
 
-async def wait_until_finished(worker: aj.Runtime, messages: int) -> list[aj.Run]:
+async def wait_until_finished(worker: aj.Runtime, messages: int) -> list[aj.types.Run]:
     """Wait until the worker has recorded this many job messages and finished all runs."""
     runs = await wait_until_recorded(worker, messages)
     return [await worker.runs.wait(run.id, timeout=TIMEOUT_SECONDS) for run in runs]

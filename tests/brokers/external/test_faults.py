@@ -58,7 +58,7 @@ async def wait_until_succeeded(runtime: aj.Runtime, runs: int) -> None:
         await becomes(has_grown)
 
 
-async def list_runs(runtime: aj.Runtime) -> list[aj.Run]:
+async def list_runs(runtime: aj.Runtime) -> list[aj.types.Run]:
     page = await runtime.runs.list(limit=1000)
     runs = list(page)
     while page.cursor is not None:
@@ -112,7 +112,7 @@ async def test_message_stays_in_rabbitmq_while_the_database_is_down(
 
 
 async def test_unrecorded_message_is_redelivered_after_a_later_one_is_acknowledged(broker: Broker) -> None:
-    async def stall_once(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def stall_once(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         if not stalled.is_set():
             stalled.set()
             await asyncio.Event().wait()
@@ -161,7 +161,7 @@ async def test_memory_alarm_fails_dispatches_and_is_diagnosed(node: Node, sqlite
     async def dispatches() -> bool:
         try:
             await producer.dispatch(envelope)
-        except aj.BrokerUnavailable:
+        except aj.errors.BrokerUnavailable:
             return False
         return True
 
@@ -172,9 +172,9 @@ async def test_memory_alarm_fails_dispatches_and_is_diagnosed(node: Node, sqlite
             await node.set_alarm(True)
             try:
                 # RabbitMQ announces the alarm in response to the first message, which it does not confirm.
-                with pytest.raises(aj.BrokerUnavailable, match="may have been published"):
+                with pytest.raises(aj.errors.BrokerUnavailable, match="may have been published"):
                     await producer.dispatch(envelope)
-                with pytest.raises(aj.BrokerUnavailable, match=r"low on memory.*Nothing was dispatched"):
+                with pytest.raises(aj.errors.BrokerUnavailable, match=r"low on memory.*Nothing was dispatched"):
                     await producer.dispatch(echo, "refused")
                 await becomes(has_alarm_finding)
             finally:
@@ -221,7 +221,7 @@ async def test_confirmed_jobs_survive_the_loss_of_the_queue_leader(cluster: Clus
             while envelope.id not in confirmed:
                 try:
                     confirmed[(await producer.dispatch(envelope)).id] = number
-                except aj.BrokerUnavailable:
+                except aj.errors.BrokerUnavailable:
                     await asyncio.sleep(0.1)
             await asyncio.sleep(0.02)
 

@@ -264,7 +264,7 @@ async def test_policy_sees_the_publisher_and_the_claimed_tenant(broker: Broker) 
         await echo.dispatch("child")
 
     class VerifiedPublishersOnly:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             if access.action == "enqueue":
                 seen.append((access.is_external, access.publisher, access.caller))
             return not access.is_external or access.publisher is not None
@@ -297,7 +297,7 @@ async def test_queue_restricts_published_jobs_and_tenants(broker: Broker) -> Non
 
 
 async def test_dispatch_middleware_changes_or_rejects_a_message(broker: Broker) -> None:
-    async def tag(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def tag(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         if envelope.payload == {"text": SECRET}:
             raise LookupError(SECRET)
         return await call_next(envelope.model_copy(update={"tags": ("seen",)}))

@@ -61,7 +61,7 @@ async def producer(broker: Broker) -> AsyncGenerator[aj.Producer]:
         yield producer
 
 
-async def perform(broker: Broker, messages: int) -> dict[str, aj.Run]:
+async def perform(broker: Broker, messages: int) -> dict[str, aj.types.Run]:
     """Run a worker until it has finished this many job messages, and return the runs by ID."""
     async with broker.runtime(Greet) as worker:
         return {run.id: run for run in await wait_until_finished(worker, messages)}
@@ -153,7 +153,7 @@ async def test_delay_and_expiry_count_from_the_dispatch(broker: Broker, producer
 
 
 async def test_middleware_changes_or_rejects_a_dispatch(broker: Broker) -> None:
-    async def tag(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def tag(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         if envelope.tenant is None:
             raise LookupError
         return await call_next(envelope.model_copy(update={"tags": ("seen",)}))
@@ -182,7 +182,7 @@ async def test_unknown_queue_is_an_error_for_every_concurrent_dispatch(broker: B
     envelope = echo.options(queue="misspelled").envelope("a")
     results = await asyncio.gather(*(producer.dispatch(envelope) for _ in range(5)), return_exceptions=True)
     for result in results:
-        assert isinstance(result, aj.UnknownQueue)
+        assert isinstance(result, aj.errors.UnknownQueue)
         assert "q.misspelled does not exist" in str(result)
     await echo.dispatch("a")
     assert await broker.depth(broker.work) == 1
@@ -206,7 +206,7 @@ async def test_nack_replaces_the_channel_without_failing_other_dispatches(
     refused, *accepted = await asyncio.gather(
         echo.options(queue="full").dispatch("a"), *(echo.dispatch("b") for _ in range(20)), return_exceptions=True
     )
-    assert isinstance(refused, aj.BrokerUnavailable)
+    assert isinstance(refused, aj.errors.BrokerUnavailable)
     assert "is full" in str(refused)
     assert not any(isinstance(result, BaseException) for result in accepted)
     await echo.dispatch("c")
@@ -220,7 +220,7 @@ async def test_nack_replaces_the_channel_without_failing_other_dispatches(
 async def test_operations_that_need_the_database_say_so(broker: Broker, producer: aj.Producer) -> None:
     handle = await echo.dispatch("a")
     async with broker.runtime().client() as client, client.store.engine.begin() as connection:
-        with producer.override(), pytest.raises(aj.StoreRequired, match="tx= needs the database"):
+        with producer.override(), pytest.raises(aj.errors.StoreRequired, match="tx= needs the database"):
             await echo.options(tx=connection).dispatch("a")
     for operation in (
         lambda: echo.options(after=handle).dispatch("a"),
@@ -232,7 +232,7 @@ async def test_operations_that_need_the_database_say_so(broker: Broker, producer
         handle.replay,
         lambda: producer.when_reachable(embed=True).__aenter__(),
     ):
-        with pytest.raises(aj.StoreRequired, match=r"needs the database.*Use a Runtime.*client\(\)"):
+        with pytest.raises(aj.errors.StoreRequired, match=r"needs the database.*Use a Runtime.*client\(\)"):
             await operation()
     assert await broker.depth(broker.work) == 1
 
@@ -240,7 +240,7 @@ async def test_operations_that_need_the_database_say_so(broker: Broker, producer
 async def test_producer_must_be_open_exactly_once(broker: Broker) -> None:
     producer = broker.producer()
     for _ in range(2):
-        with pytest.raises(aj.NoRuntime):
+        with pytest.raises(aj.errors.NoRuntime):
             await producer.dispatch(echo, "a")
         async with producer:
             with pytest.raises(aj.InvalidOption, match="already open"):
@@ -257,11 +257,11 @@ async def test_missing_broker_url_is_an_error(monkeypatch: pytest.MonkeyPatch) -
 
 async def test_wrong_password_fails_to_open(rabbitmq_server: str) -> None:
     tasks = asyncio.all_tasks()
-    with pytest.raises(aj.BrokerUnavailable, match="Authentication failed") as caught:
+    with pytest.raises(aj.errors.BrokerUnavailable, match="Authentication failed") as caught:
         await aj.Producer(with_password(rabbitmq_server, SECRET)).open()
     assert SECRET not in str(caught.value)
     await until(lambda: asyncio.all_tasks() <= tasks)
-    with pytest.raises(aj.NoRuntime):
+    with pytest.raises(aj.errors.NoRuntime):
         await echo.dispatch("a")
 
 
@@ -272,7 +272,7 @@ async def test_dispatch_fails_while_the_broker_is_down(broker: Broker, monkeypat
             assert "broker publish" in producer.health
             with monkeypatch.context() as patch:
                 patch.setattr("actorjobs._brokers.rabbitmq.confirms.RECONNECT_TIMEOUT", 0.1)
-                with pytest.raises(aj.BrokerUnavailable, match=r"Cannot connect.*Nothing was dispatched"):
+                with pytest.raises(aj.errors.BrokerUnavailable, match=r"Cannot connect.*Nothing was dispatched"):
                     await echo.dispatch("lost")
             proxy.heal()
             await until(lambda: not producer.health)
@@ -297,7 +297,7 @@ async def test_lost_confirmation_is_retried_without_a_second_run(
 
 
 async def assert_request_was_performed(broker: Broker, run_id: str) -> None:
-    with pytest.raises(aj.NoRuntime):  # The application has closed the producer.
+    with pytest.raises(aj.errors.NoRuntime):  # The application has closed the producer.
         await echo.dispatch("a")
     run = (await perform(broker, 1))[run_id]
     assert (run.result, run.tenant, run.trace_id) == ("a", "acme", TRACE)

@@ -53,7 +53,7 @@ async def order(payload: Order) -> None: ...
 async def debounced(page: int, revision: int) -> None: ...
 
 
-async def add_tag(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+async def add_tag(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
     return await call_next(envelope.model_copy(update={"tags": ("seen",)}))
 
 
@@ -137,7 +137,7 @@ async def test_repeated_id_is_dropped_only_with_the_same_payload(broker: Broker,
 @pytest.mark.core
 @pytest.mark.parametrize("header", ["actorjobs-run-id", "actorjobs-idempotency-key"])
 async def test_duplicates_are_compared_as_they_were_sent(broker: Broker, any_url: str, header: str) -> None:
-    async def capitalize(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def capitalize(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         lines = [line | {"item": line["item"].upper() + str(uuid4())} for line in envelope.payload["lines"]]
         return await call_next(envelope.model_copy(update={"payload": {"lines": lines}, "tenant": "acme"}))
 
@@ -177,7 +177,7 @@ async def test_policy_that_needs_the_database_rejects_nothing_during_an_outage(
     class ReadsDatabase:
         calls = 0
 
-        async def allows(self, access: aj.Access) -> bool:
+        async def allows(self, access: aj.types.Access) -> bool:
             self.calls += access.is_external
             await worker.store.now()
             return True
@@ -196,7 +196,7 @@ async def test_failing_policy_is_retried_and_then_named_as_the_reason(broker: Br
     calls: list[Any] = []
 
     class Failing:
-        def allows(self, access: aj.Access) -> bool:
+        def allows(self, access: aj.types.Access) -> bool:
             calls.append(access)
             raise ConnectionError
 
@@ -207,7 +207,7 @@ async def test_failing_policy_is_retried_and_then_named_as_the_reason(broker: Br
 
 
 async def test_hung_middleware_times_out(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def hang(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def hang(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         await asyncio.Event().wait()
         raise AssertionError
 
@@ -220,7 +220,7 @@ async def test_hung_middleware_times_out(broker: Broker, monkeypatch: pytest.Mon
 async def test_worker_is_not_idle_while_it_records_a_job(broker: Broker) -> None:
     entered = asyncio.Event()
 
-    async def hold(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def hold(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         entered.set()
         await broker.latch.is_open.wait()
         return await call_next(envelope)
@@ -282,7 +282,7 @@ async def test_delivery_that_the_driver_dropped_is_requeued(broker: Broker, monk
 async def test_middleware_is_instrumented_and_its_error_is_logged(
     broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def fail(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def fail(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         raise LookupError("suppressed" if context.get_value("suppress_instrumentation") else "instrumented")
 
     async with broker.runtime(dispatch_middleware=[fail]):
@@ -294,7 +294,7 @@ async def test_middleware_is_instrumented_and_its_error_is_logged(
 async def test_rejection_at_startup_waits_for_the_publishing_connection(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def connect_and_reject(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def connect_and_reject(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
         await connect(notifier_of(worker))
         raise aj.InvalidOption("The job is not allowed.")
 

@@ -60,7 +60,7 @@ async def client(store_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Ru
         yield runtime
 
 
-async def read_cases(runtime: aj.Runtime) -> dict[str, aj.Run]:
+async def read_cases(runtime: aj.Runtime) -> dict[str, aj.types.Run]:
     runs = await runtime.runs.list(limit=100)
     cases = {run.meta["case"]: run for run in runs}
     assert len(cases) == len(runs)
@@ -103,7 +103,7 @@ async def test_runs_finish_without_repeating_work(store_url: str, clock: aj.Virt
         await clock.advance(minutes=15)
 
         assert {name: run.result for name, run in (await read_cases(runtime)).items()} == RESULTS
-        assert [batch.state for batch in await runtime.batches.list()] == [aj.BatchState.SUCCEEDED]
+        assert [batch.state for batch in await runtime.batches.list()] == [aj.types.BatchState.SUCCEEDED]
     assert sorted(jobs.calls) == sorted(REMAINING_CALLS)
     assert [call for call in jobs.calls if call.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
 

@@ -265,9 +265,9 @@ class Simulation:
         match result:
             case aj.Cancel():
                 return aj.RunState.CANCELED, None
-            case AttemptResult(outcome=aj.Outcome.SUCCEEDED):
+            case AttemptResult(outcome=aj.types.Outcome.SUCCEEDED):
                 return aj.RunState.SUCCEEDED, orjson.loads(result.value or "")
-            case AttemptResult(permanent=True, error=aj.ErrorInfo(name="StepFailed", message=message)):
+            case AttemptResult(permanent=True, error=aj.types.ErrorInfo(name="StepFailed", message=message)):
                 failed = (name for name, entry in self.entries.items() if entry.state == FAILED)
                 return aj.RunState.DEAD_LETTERED, next((name for name in failed if repr(name) in message), message)
             case _:
@@ -278,9 +278,9 @@ class Simulation:
         if self.program is self._first_program:
             return False
         match result:
-            case AttemptResult(error=aj.ErrorInfo(name="NotDurable", message=message)):
+            case AttemptResult(error=aj.types.ErrorInfo(name="NotDurable", message=message)):
                 return "compensate" in message or "which responded to an error" in message
-            case AttemptResult(outcome=aj.Outcome.SUCCEEDED):
+            case AttemptResult(outcome=aj.types.Outcome.SUCCEEDED):
                 return self._has_bypassed and self.is_cancel_requested
             case _:
                 return self._has_bypassed or self._was_refused
@@ -383,7 +383,7 @@ class _Attempt:
             value = await self.journal.run(lambda: interpret(program, _Operations(self)))
         except BaseException as error:
             return error
-        return AttemptResult(outcome=aj.Outcome.SUCCEEDED, value=orjson.dumps(value, default=repr).decode())
+        return AttemptResult(outcome=aj.types.Outcome.SUCCEEDED, value=orjson.dumps(value, default=repr).decode())
 
     def notify(self, signal: Signal) -> None:
         self._signals.add(signal)

@@ -26,8 +26,8 @@ QUICK_POINTS = 40
 def without_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Record errors without their tracebacks, which take most of a simulation's time."""
 
-    def describe(error: BaseException) -> aj.ErrorInfo:
-        return aj.ErrorInfo(name=type(error).__name__, message=str(error))
+    def describe(error: BaseException) -> aj.types.ErrorInfo:
+        return aj.types.ErrorInfo(name=type(error).__name__, message=str(error))
 
     monkeypatch.setattr("actorjobs._codec.truncate_error", describe)
 

@@ -33,7 +33,7 @@ async def bridged(shop: Shop, store: str, *, jobs: Sequence[Any] = JOBS) -> Asyn
         yield runtime
 
 
-async def wait_for_finished(runtime: aj.Runtime, count: int) -> dict[str, aj.Run]:
+async def wait_for_finished(runtime: aj.Runtime, count: int) -> dict[str, aj.types.Run]:
     """Wait for `count` runs to finish, then return all runs by Celery task ID."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:

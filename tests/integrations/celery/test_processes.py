@@ -91,7 +91,7 @@ async def test_celery_worker_retry_continues_as_a_run(shop: Shop, sqlite_url: st
     assert worker.wait(TIMEOUT_SECONDS) == 0
     async with bridged(shop, sqlite_url) as runtime:
 
-        async def retries() -> list[aj.Run]:
+        async def retries() -> list[aj.types.Run]:
             # A stopping Celery worker may fail to acknowledge the original message, which then becomes a run too.
             return [run for run in (await runtime.runs.list()).runs if run.meta["celery"]["retries"]]
 
@@ -178,7 +178,7 @@ async def test_untyped_call_keeps_its_queue_and_arguments(shop: Shop, sqlite_url
     shop.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", f"{shop.queue}.emails", "--url", shop.url)
     async with aj.Runtime(store=sqlite_url).client() as runtime:
 
-        async def succeeded_runs() -> list[aj.Run]:
+        async def succeeded_runs() -> list[aj.types.Run]:
             return [*(await runtime.runs.list(job="shop.tasks.add", state="succeeded")).runs]
 
         await becomes(succeeded_runs)

@@ -31,7 +31,7 @@ class OnAWorker(TransactionTestCase):
         self.portal = self.enterContext(start_blocking_portal())
         self.enterContext(self.portal.wrap_async_context_manager(runtime))
 
-    def wait(self, handle: aj.RunHandle[Any]) -> aj.Run:
+    def wait(self, handle: aj.RunHandle[Any]) -> aj.types.Run:
         return self.portal.call(runtime.runs.wait, handle.id, 60)
 
     def count_children(self, handle: aj.RunHandle[Any]) -> int:
@@ -79,7 +79,7 @@ class WithTestingHelpers(TestCase):
     """The transaction that `TestCase` wraps around each test is not the handler's."""
 
     def test_atomic_block_around_a_step_is_refused(self) -> None:
-        with pytest.raises(aj.NotDurable, match="transaction"):
+        with pytest.raises(aj.errors.NotDurable, match="transaction"):
             atomic_around_step(fake_context())
 
     def test_checkpoint_in_an_atomic_block_is_refused(self) -> None:
@@ -94,7 +94,7 @@ class WithTestingHelpers(TestCase):
         assert len(dispatched.of(welcome)) == 1
 
     def test_dispatch_between_steps_is_refused(self) -> None:
-        with pytest.raises(aj.NotDurable, match="outside of a step"):
+        with pytest.raises(aj.errors.NotDurable, match="outside of a step"):
             send_between_steps(fake_context(), "job")
 
     async def test_inline_steps_use_the_test_connection(self) -> None:
@@ -107,7 +107,7 @@ class Inline(TransactionTestCase):
     """Without a test transaction, an inline `def` handler has its own thread."""
 
     def test_atomic_block_around_a_step_is_refused(self) -> None:
-        with InlineDispatcher(), pytest.raises(aj.NotDurable, match="transaction"):
+        with InlineDispatcher(), pytest.raises(aj.errors.NotDurable, match="transaction"):
             atomic_around_step.dispatch_sync()
 
     def test_atomic_block_in_a_step_works(self) -> None:

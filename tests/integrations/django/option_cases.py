@@ -33,7 +33,7 @@ class Options(TransactionTestCase):
         run = double.dispatch_sync(1)
         with aj.tenant("guest"):
             for denied in (lambda: double.dispatch_sync(1), lambda: runtime.run_sync(run.cancel)):
-                with pytest.raises(aj.PolicyDenied):
+                with pytest.raises(aj.errors.PolicyDenied):
                     denied()
 
     def test_observers_see_only_committed_changes(self) -> None:

@@ -70,7 +70,7 @@ class Tasks(TransactionTestCase):
         with self.assertLogs("actorjobs"):
             perform(result)
         assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
-        assert [error.exception_class for error in result.errors] == [aj.ResultInvalid]
+        assert [error.exception_class for error in result.errors] == [aj.errors.ResultInvalid]
 
     def test_worker_records_results_and_errors(self) -> None:
         added = add.enqueue(1, b=2)

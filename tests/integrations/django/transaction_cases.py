@@ -137,7 +137,7 @@ class Failures(TransactionTestCase):
 
     def test_block_that_catches_the_error_cannot_commit(self) -> None:
         callback = mock.Mock()
-        with pytest.raises(aj.TransactionRolledBack, match="Nothing was committed"), transaction.atomic():
+        with pytest.raises(aj.errors.TransactionRolledBack, match="Nothing was committed"), transaction.atomic():
             Order.objects.create(total=1)
             transaction.on_commit(callback)
             self.catch_failure()
@@ -147,7 +147,7 @@ class Failures(TransactionTestCase):
         callback.assert_not_called()
 
     def test_next_dispatch_reports_the_aborted_transaction(self) -> None:
-        with pytest.raises(aj.TransactionRolledBack), transaction.atomic():
+        with pytest.raises(aj.errors.TransactionRolledBack), transaction.atomic():
             self.catch_failure()
             double.dispatch_sync(1)
 
@@ -177,7 +177,7 @@ class Failures(TransactionTestCase):
         try:
             Order.objects.create(total=1)
             self.catch_failure()
-            with pytest.raises(aj.TransactionRolledBack):
+            with pytest.raises(aj.errors.TransactionRolledBack):
                 transaction.commit()
         finally:
             transaction.rollback()

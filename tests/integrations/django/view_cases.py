@@ -50,7 +50,7 @@ def rolled_back() -> Generator[None]:
         transaction.set_rollback(True)
 
 
-def list_runs(**criteria: Any) -> list[aj.Run]:
+def list_runs(**criteria: Any) -> list[aj.types.Run]:
     return list(runtime.run_sync(lambda: runtime.runs.list(**criteria)))
 
 

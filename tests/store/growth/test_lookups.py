@@ -11,6 +11,7 @@ from actorjobs._admin import runs as admin
 from actorjobs._model.run import shorten_id
 from actorjobs._store import Store
 from actorjobs._store.search import pagination
+from actorjobs.admin import BulkResult
 from tests.store.growth.history import add_runs
 
 
@@ -82,4 +83,4 @@ async def test_bulk_replay_skips_a_run_that_is_retried_after_it_was_listed(
         return page
 
     monkeypatch.setattr(store.runs, "list_ids", list_and_retry)
-    assert await client.runs.replay_many(state="dead_lettered") == aj.BulkResult(matched=1, skipped=1)
+    assert await client.runs.replay_many(state="dead_lettered") == BulkResult(matched=1, skipped=1)

@@ -154,7 +154,7 @@ async def take_over(trial: Trial, outcome: Outcome | None, **fields: Any) -> Non
 async def replace_retrying(trial: Trial) -> None:
     rule = Unique(by=("n",), on_conflict="replace")
     claims = await start(trial, build(trial, rule, payload={"n": 1}))
-    error = aj.ErrorInfo(name="ValueError", message="old payload")
+    error = aj.types.ErrorInfo(name="ValueError", message="old payload")
     ids = await finish(trial, claims, Outcome.FAILED, delay=3600, error=error)
     await repeat(trial, build(trial, rule, payload={"n": 1, "other": 2}), ids, replaced=True)
     assert all("removed" in run.errors[0].message for run in await trial.store.runs.get_each(ids))

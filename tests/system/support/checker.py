@@ -66,8 +66,8 @@ class DispatchRecord:
 
 def find_violations(
     dispatched: dict[str, DispatchRecord],
-    runs: dict[str, aj.Run],
-    attempts: dict[str, Sequence[aj.Attempt]],
+    runs: dict[str, aj.types.Run],
+    attempts: dict[str, Sequence[aj.types.Attempt]],
     effects: dict[str, dict[int, Effects]],
 ) -> list[str]:
     """Return a description of each violated guarantee."""
@@ -82,12 +82,12 @@ def find_violations(
     return errors
 
 
-def _lost_attempts(attempts: Sequence[aj.Attempt]) -> list[aj.Attempt]:
-    return [attempt for attempt in attempts if attempt.outcome is aj.Outcome.LOST]
+def _lost_attempts(attempts: Sequence[aj.types.Attempt]) -> list[aj.types.Attempt]:
+    return [attempt for attempt in attempts if attempt.outcome is aj.types.Outcome.LOST]
 
 
 def _check_run(
-    run: aj.Run, attempts: Sequence[aj.Attempt], run_effects: dict[int, Effects], dispatch: DispatchRecord
+    run: aj.types.Run, attempts: Sequence[aj.types.Attempt], run_effects: dict[int, Effects], dispatch: DispatchRecord
 ) -> Iterable[str]:
     if run.state not in TERMINAL:
         yield f"{run.id}: {run.state} at the end ({run.lost_attempts} lost attempts)"
@@ -99,7 +99,7 @@ def _check_run(
     yield from _check_outcomes(run, attempts, run_effects, dispatch)
 
 
-def _check_effects(run: aj.Run, run_effects: dict[int, Effects]) -> Iterable[str]:
+def _check_effects(run: aj.types.Run, run_effects: dict[int, Effects]) -> Iterable[str]:
     assert run.finished_at is not None
     finished = run.finished_at.timestamp()
     due = run.available_at.timestamp()
@@ -120,9 +120,9 @@ def _check_effects(run: aj.Run, run_effects: dict[int, Effects]) -> Iterable[str
 
 
 def _check_outcomes(
-    run: aj.Run, attempts: Sequence[aj.Attempt], run_effects: dict[int, Effects], dispatch: DispatchRecord
+    run: aj.types.Run, attempts: Sequence[aj.types.Attempt], run_effects: dict[int, Effects], dispatch: DispatchRecord
 ) -> Iterable[str]:
-    succeeded = [attempt.number for attempt in attempts if attempt.outcome is aj.Outcome.SUCCEEDED]
+    succeeded = [attempt.number for attempt in attempts if attempt.outcome is aj.types.Outcome.SUCCEEDED]
     if (run.state is aj.RunState.SUCCEEDED) != (len(succeeded) == 1):
         yield f"{run.id}: {run.state} with succeeded attempts {succeeded}"
     if succeeded and (run.result != f"{run.id}/{succeeded[0]}" or not run_effects.get(succeeded[0], Effects()).ended):
@@ -137,7 +137,7 @@ def _check_outcomes(
         yield f"{run.id}: canceled while waiting, but started anyway"
 
 
-def summarize(runs: dict[str, aj.Run], attempts: dict[str, Sequence[aj.Attempt]]) -> dict[str, Any]:
+def summarize(runs: dict[str, aj.types.Run], attempts: dict[str, Sequence[aj.types.Attempt]]) -> dict[str, Any]:
     """Return counts of runs and attempts for the test log."""
     outcomes: dict[str, int] = defaultdict(int)
     states: dict[str, int] = defaultdict(int)

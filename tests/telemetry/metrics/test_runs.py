@@ -408,10 +408,10 @@ async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypa
 
 @pytest.mark.slow
 async def test_slow_and_failing_observers_do_not_block_metrics(make_runtime: MakeRuntime, measured: Measured) -> None:
-    async def sleeps(_observation: aj.Observation) -> None:
+    async def sleeps(_observation: aj.types.Observation) -> None:
         await asyncio.sleep(3600)
 
-    def fails(_observation: aj.Observation) -> None:
+    def fails(_observation: aj.types.Observation) -> None:
         raise RuntimeError("observer failed")
 
     async with make_runtime(work, observers=[fails, sleeps]):

@@ -276,7 +276,7 @@ async def test_recovered_component_reports_zero(make_runtime: MakeRuntime, monke
 
 
 async def test_dropped_observations_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def sleeps(_observation: aj.Observation) -> None:
+    async def sleeps(_observation: aj.types.Observation) -> None:
         await asyncio.sleep(60)
 
     monkeypatch.setattr("actorjobs._worker.observers.MAX_PENDING", 2)

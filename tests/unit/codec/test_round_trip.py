@@ -200,15 +200,15 @@ async def test_dispatches_steps_and_messages_are_checked() -> None:
 
     with RecordingDispatcher(), pytest.raises(aj.PayloadInvalid, match=r"payload\.cents"):
         await pay.dispatch(Price(cents=5))
-    with pytest.raises(aj.NotDurable, match=r"result\.cents"):
+    with pytest.raises(aj.errors.NotDurable, match=r"result\.cents"):
         await fake_context().step("quote", quote)
-    with pytest.raises(aj.ResultInvalid, match=r"message\.cents"):
+    with pytest.raises(aj.errors.ResultInvalid, match=r"message\.cents"):
         fake_context(messages={"price": [Price(cents=5)]})
 
 
 def test_only_the_untyped_parts_of_a_result_become_plain_json() -> None:
     assert result_codec(dict[str, Any]).encode({"by_status": {200: 5}})[0] == {"by_status": {"200": 5}}
-    with pytest.raises(aj.ResultInvalid, match="is of type datetime, but would arrive as str"):
+    with pytest.raises(aj.errors.ResultInvalid, match="is of type datetime, but would arrive as str"):
         result_codec(str | datetime).encode(NOW)
 
 
@@ -226,7 +226,7 @@ async def test_a_checkpoint_is_checked() -> None:
     ],
 )
 async def test_an_ambiguous_undeclared_message_is_rejected(sent: object, kind: Any, message: str) -> None:
-    with pytest.raises(aj.ContextMissing, match=f"was rejected.*{message}"):
+    with pytest.raises(aj.errors.ContextMissing, match=f"was rejected.*{message}"):
         await fake_context(messages={"payment": [sent]}).wait_for("payment", kind)
 
 
@@ -263,9 +263,9 @@ def test_a_chain_rejects_a_result_that_would_arrive_as_another_class() -> None:
 
 
 def test_untyped_model_is_checked_against_its_own_class() -> None:
-    with pytest.raises(aj.ResultInvalid, match=r"result\.cents would arrive with a different value"):
+    with pytest.raises(aj.errors.ResultInvalid, match=r"result\.cents would arrive with a different value"):
         result_codec(Any).encode(Price(cents=5))
-    with pytest.raises(aj.ResultInvalid, match=r"message\.tea\.margin"):
+    with pytest.raises(aj.errors.ResultInvalid, match=r"message\.tea\.margin"):
         fake_context(messages={"offers": [{"tea": Offer(margin=30)}]})
 
 

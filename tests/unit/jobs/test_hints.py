@@ -64,11 +64,11 @@ def test_synchronous_code_is_never_told_to_use_async_with() -> None:
         lambda: aj.Producer("amqp://localhost").accept_sync(plain.envelope(1)),
         enter,
     ):
-        with pytest.raises((aj.NoRuntime, TypeError), match="client_sync") as raised:
+        with pytest.raises((aj.errors.NoRuntime, TypeError), match="client_sync") as raised:
             call()
         assert "async with" not in str(raised.value)
 
 
 async def test_asynchronous_code_is_told_to_use_async_with() -> None:
-    with pytest.raises(aj.NoRuntime, match="async with runtime"):
+    with pytest.raises(aj.errors.NoRuntime, match="async with runtime"):
         await plain.dispatch(1)

@@ -155,12 +155,12 @@ async def test_failed_registration_fails_the_start(
     store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def deny(*_args: Any) -> None:
-        raise aj.StorePermissionDenied("access denied")
+        raise aj.errors.StorePermissionDenied("access denied")
 
     monkeypatch.setattr(Workers, "register", deny)
-    with pytest.raises(aj.StorePermissionDenied):
+    with pytest.raises(aj.errors.StorePermissionDenied):
         await heartbeat.VirtualHeartbeat(Lease(clock=clock), store, clock).start()
-    with pytest.raises(aj.StorePermissionDenied):
+    with pytest.raises(aj.errors.StorePermissionDenied):
         async with beating(store, clock):
             pass
 

@@ -16,10 +16,10 @@ async def add_tag(envelope: aj.Envelope, call_next: Any) -> Any:
     return await call_next(envelope.model_copy(update={"tags": ("checked",)}))
 
 
-async def observe(observation: aj.Observation) -> None:
+async def observe(observation: aj.types.Observation) -> None:
     observed.append((observation.event, observation.run_id))
 
 
 class DenyGuests:
-    async def allows(self, access: aj.Access) -> bool:
+    async def allows(self, access: aj.types.Access) -> bool:
         return access.caller != "guest"

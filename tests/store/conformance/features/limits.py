@@ -295,6 +295,6 @@ class Limiting(StoreFixtures):
         sent = store.limits.partitions.assign(envelope(id=run_id()))
         await accepted_without_partition(store, sent)
         [again] = await store.dispatches.insert([sent])
-        assert isinstance(again, aj.Accepted)
+        assert isinstance(again, aj.types.Accepted)
         assert again.existing
         assert len(await claim_runs(store)) == 1
