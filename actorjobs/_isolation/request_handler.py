@@ -96,9 +96,9 @@ class RequestHandler:
                 if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
                     accepted = await batch._accept_many(envelopes)
                 elif len(envelopes) == 1:
-                    accepted = [await self._dispatcher.accept(envelopes[0])]
+                    accepted = [await self._dispatcher._accept(envelopes[0])]
                 else:
-                    accepted = await self._dispatcher.accept_many(envelopes)
+                    accepted = await self._dispatcher._accept_many(envelopes)
                 return [{"run_id": result.run_id, "existing": result.existing} for result in accepted]
             case "batch":
                 return _batch_adapter().dump_python(

@@ -538,22 +538,15 @@ class Runtime(DispatchMixin, Dispatcher):
 
     # Dispatching
 
-    def has_job(self, job: str) -> bool:
-        """Check whether a job is registered.
-
-        Args:
-            job: A job name or alias.
-
-        Returns:
-            `True` if this runtime has the job.
-        """
+    def _has_job(self, job: str) -> bool:
+        """Check whether a job is registered."""
         return job in self._registry.jobs
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         if isinstance(job, Envelope):
             check_envelope(job, self._registry)
         request = build_request(job, *args, **kwargs)
-        return request.build_handle(await self.accept(request.envelope, tx=request.tx), self._handle_source)
+        return request.build_handle(await self._accept(request.envelope, tx=request.tx), self._handle_source)
 
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
@@ -587,7 +580,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         check_envelope_list(envelopes)
         sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
-        accepted = await self.accept_many(sequence, tx=tx)
+        accepted = await self._accept_many(sequence, tx=tx)
         source = self._handle_source
         decoders = {job: self._registry.decoder(job) for job in {envelope.job for envelope in shared_views(sequence)}}
         return [
@@ -662,49 +655,12 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         return Dispatchable[Any, Any](self._registry.jobs[job]).envelope(payload, **options)
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Run an envelope through dispatch middleware and the policy, and store it.
-
-        This is the low-level operation behind `dispatch()`, which returns a `RunHandle`
-        instead.
-
-        Args:
-            envelope: The envelope to store.
-            tx: An application transaction to join. The run is created only if it
-                commits.
-
-        Returns:
-            The run ID, and whether the run already existed.
-
-        Raises:
-            IdempotencyConflict: The idempotency key was reused with a different
-                payload.
-            DuplicateRun: A unique job rejected a duplicate.
-            PolicyDenied: The policy denied the dispatch.
-            StoreUnavailable: The database is unavailable.
-        """
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Run an envelope through dispatch middleware and the policy, and store it."""
         return await self._client.pipeline.accept(with_step_key(envelope), tx)
 
-    async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Store several envelopes atomically.
-
-        This is the low-level operation behind `dispatch_many()`. If an envelope is
-        rejected, no runs are created and the error message gives the envelope's index.
-
-        Args:
-            envelopes: The envelopes to store.
-            tx: An application transaction to join. The runs are created only if it
-                commits.
-
-        Returns:
-            One result per envelope, in the same order.
-
-        Raises:
-            IdempotencyConflict: An idempotency key was reused with a different payload.
-            DuplicateRun: A unique job rejected a duplicate.
-            PolicyDenied: The policy denied a dispatch.
-            StoreUnavailable: The database is unavailable.
-        """
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        """Store several envelopes atomically."""
         return await self._client.pipeline.accept_many(with_step_keys(envelopes), tx)
 
     # Administration and introspection
@@ -952,28 +908,17 @@ class Runtime(DispatchMixin, Dispatcher):
                 )
         return session
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Store an envelope from a thread other than the event loop's.
-
-        This is the blocking counterpart of `accept()` and raises the same errors.
-
-        Args:
-            envelope: The envelope to store.
-            tx: A synchronous application transaction to join. The insert then runs in
-                the calling thread.
-
-        Returns:
-            The run ID, and whether the run already existed.
-        """
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Store an envelope from a thread other than the event loop's."""
         envelope = with_step_key(envelope)
         if tx is None:
-            return self.run_sync(lambda: self.accept(envelope))
+            return self.run_sync(lambda: self._accept(envelope))
         return self._client.pipeline.accept_in([envelope], tx)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
         if tx is None:
-            return self.run_sync(lambda: self.accept_many(envelopes))
+            return self.run_sync(lambda: self._accept_many(envelopes))
         return self._client.pipeline.accept_in(envelopes, tx)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:

@@ -184,7 +184,7 @@ def _find_importing_modules() -> list[str]:
 
 def _find_owner(job: str) -> ActorJobs | None:
     """Return the extension of the runtime that performs a job, or else the latest that has it."""
-    owners = [extension for extension in _extensions.values() if extension.runtime.has_job(job)]
+    owners = [extension for extension in _extensions.values() if extension.runtime._has_job(job)]
     owners = [extension for extension in owners if extension.runtime is find_dispatcher(job)] or owners
     return owners[-1] if owners else None
 

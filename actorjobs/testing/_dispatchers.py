@@ -88,27 +88,15 @@ class BaseDispatcher(DispatchMixin):
         """A placeholder that raises `InvalidOption`, because batches need a runtime."""
         raise InvalidOption(f"{type(self).__name__} does not support batches. Use the job_harness fixture instead.")
 
-    def has_job(self, job: str) -> bool:
+    def _has_job(self, job: str) -> bool:
         """Return `True`, because a test dispatcher accepts any job."""
         return True
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await build_request(job, *args, **kwargs).send(self)
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Accept an envelope, unless it repeats an earlier dispatch.
-
-        Args:
-            envelope: The envelope to accept.
-            tx: An application transaction. If it rolls back, the run is discarded.
-
-        Returns:
-            The run ID, and whether the run already existed.
-
-        Raises:
-            IdempotencyConflict: The idempotency key was reused with a different
-                payload.
-        """
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Accept an envelope, unless it repeats an earlier dispatch."""
         envelope = with_step_key(envelope)
         tx = None if tx is None else resolve_transaction(tx)
         existing = self._deduplicate(envelope)
@@ -120,20 +108,9 @@ class BaseDispatcher(DispatchMixin):
                 self._discard_on_rollback(tx, envelope)
         return Accepted(run_id=existing or envelope.id, existing=existing is not None)
 
-    async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Accept several envelopes one at a time. Unlike a runtime, this is not atomic.
-
-        Args:
-            envelopes: The envelopes to accept.
-            tx: An application transaction. If it rolls back, the runs are discarded.
-
-        Returns:
-            One result per envelope, in the same order.
-
-        Raises:
-            IdempotencyConflict: An idempotency key was reused with a different payload.
-        """
-        return [await self.accept(envelope, tx=tx) for envelope in envelopes]
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        """Accept several envelopes one at a time. Unlike a runtime, this is not atomic."""
+        return [await self._accept(envelope, tx=tx) for envelope in envelopes]
 
     def _discard_on_rollback(self, tx: Transaction | None, envelope: Envelope) -> None:
         """Discard the dispatch if its transaction rolls back."""
@@ -163,11 +140,11 @@ class BaseDispatcher(DispatchMixin):
             )
         return first.id
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         raise NotImplementedError
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
-        return [self.accept_sync(envelope, tx=tx) for envelope in envelopes]
+        return [self._accept_sync(envelope, tx=tx) for envelope in envelopes]
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempt, if it has had one."""
@@ -307,7 +284,7 @@ class BaseDispatcher(DispatchMixin):
         """
         await self.get(run_id)
         changes = {"id": new_id(), "replay_of": run_id, "idempotency_key": None, "delay": delay, "run_at": None}
-        return (await self.accept(self._envelopes[run_id].model_copy(update=changes))).run_id
+        return (await self._accept(self._envelopes[run_id].model_copy(update=changes))).run_id
 
 
 class InlineDispatcher(BaseDispatcher):
@@ -380,25 +357,13 @@ class InlineDispatcher(BaseDispatcher):
                 envelope, RunState.SUCCEEDED, result=_result_to_json(definition, result)
             )
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Perform an envelope from synchronous code, on a temporary event loop.
-
-        Args:
-            envelope: The envelope to perform.
-            tx: An application transaction. If it rolls back, the run is discarded.
-
-        Returns:
-            The run ID, and whether the run already existed.
-
-        Raises:
-            IdempotencyConflict: The idempotency key was reused with a different
-                payload.
-        """
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Perform an envelope from synchronous code, on a temporary event loop."""
         envelope = with_step_key(envelope)
         resolved = None if tx is None else resolve_transaction(tx)
         bridge = find_open_transaction()
         call = run_in_new_loop if bridge is None else bridge.call_async
-        return call(lambda: self.accept(envelope, tx=resolved))
+        return call(lambda: self._accept(envelope, tx=resolved))
 
     def _find_definition(self, envelope: Envelope) -> Definition:
         """Find the envelope's job in `jobs`, or by its `script` in an imported module."""
@@ -458,20 +423,8 @@ class RecordingDispatcher(BaseDispatcher):
     async def _process(self, envelope: Envelope) -> None:
         self._record(envelope)
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Record an envelope from synchronous code.
-
-        Args:
-            envelope: The envelope to record.
-            tx: An application transaction. If it rolls back, the dispatch is discarded.
-
-        Returns:
-            The run ID, and whether the run already existed.
-
-        Raises:
-            IdempotencyConflict: The idempotency key was reused with a different
-                payload.
-        """
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Record an envelope from synchronous code."""
         envelope = with_step_key(envelope)
         tx = None if tx is None else resolve_transaction(tx)
         existing = self._deduplicate(envelope)

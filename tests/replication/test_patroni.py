@@ -117,7 +117,7 @@ async def test_failover_loses_no_acknowledged_run(
 
     async def dispatch(order: int) -> str:
         calls[order] += 1
-        return (await client.accept(fulfill.options(idempotency_key=str(order)).envelope(order))).run_id
+        return (await client.dispatch(fulfill.options(idempotency_key=str(order)).envelope(order))).id
 
     async def produce() -> None:
         for order in numbers:

@@ -33,7 +33,7 @@ async def test_only_repeated_dispatches_need_barrier(postgres_url: str) -> None:
         bulk = [plain.envelope(), plain.envelope()]
         for barriers in (0, 4):
             for envelope in single:
-                await client.accept(envelope)
+                await client.dispatch(envelope)
             await client.dispatch_many(bulk)
             assert sum("pg_logical_emit_message" in statement for statement in statements) == barriers
 

@@ -108,11 +108,11 @@ async def create_batch(runtime: aj.Runtime, _run: aj.Envelope) -> None:
 
 
 OPERATIONS: dict[str, tuple[str, Callable[[aj.Runtime, aj.Envelope], Awaitable[object]]]] = {
-    "new run": ("producer", lambda runtime, _: runtime.accept(plain.envelope())),
-    "same envelope": ("producer", lambda runtime, run: runtime.accept(run)),
+    "new run": ("producer", lambda runtime, _: runtime.dispatch(plain.envelope())),
+    "same envelope": ("producer", lambda runtime, run: runtime.dispatch(run)),
     "same envelopes": ("producer", lambda runtime, run: runtime.dispatch_many([run])),
-    "key": ("client", lambda runtime, _: runtime.accept(keyed.envelope())),
-    "unique": ("client", lambda runtime, _: runtime.accept(unique.envelope())),
+    "key": ("client", lambda runtime, _: runtime.dispatch(keyed.envelope())),
+    "unique": ("client", lambda runtime, _: runtime.dispatch(unique.envelope())),
     "bulk": ("client", lambda runtime, _: runtime.dispatch_many([keyed.envelope(), unique.envelope()])),
     "batch": ("client", create_batch),
     "message": ("client", lambda runtime, run: runtime.runs.send(run.id, "paid", key="key")),
@@ -129,7 +129,7 @@ async def test_repeated_write_is_not_acknowledged(primary: str, name: str, optio
     role, perform = OPERATIONS[name]
     async with open_clients(primary, role, options) as (local, client):
         run = durable.envelope()
-        await local.accept(run)
+        await local.dispatch(run)
         await perform(local, run)
         await assert_unacknowledged(primary, perform(client, run))
 
@@ -137,7 +137,7 @@ async def test_repeated_write_is_not_acknowledged(primary: str, name: str, optio
 @pytest.mark.parametrize("options", ["", "?prepared_statements=off"])
 async def test_repeated_writes_of_worker_are_not_acknowledged(primary: str, options: str) -> None:
     async with open_clients(primary, "worker", options) as runtimes:
-        await runtimes[0].accept(durable.envelope())
+        await runtimes[0].dispatch(durable.envelope())
         local, store = map(get_store, runtimes)
         request = ClaimRequest(queue="default", jobs={"standby:durable": 1}, limit=1)
         [result] = await local.attempts.claim_due([request], "worker")
@@ -173,7 +173,7 @@ async def test_commit_of_application_waits_after_duplicate(primary: str) -> None
 
     async with open_clients(primary, "producer") as (local, client):
         run = plain.envelope()
-        await local.accept(run)
+        await local.dispatch(run)
         for dispatch in (with_sqlalchemy, with_sqlalchemy, with_asyncpg):  # The second call tries the fast path.
             assert await cancel_waits(primary, dispatch())
 
@@ -230,9 +230,9 @@ async def test_published_job_stays_in_broker(primary: str, monkeypatch: pytest.M
 async def test_barrier_is_hidden_from_logical_decoding(primary: str) -> None:
     async with open_clients(primary, "producer") as (local, client):
         run = plain.envelope()
-        await local.accept(run)
+        await local.dispatch(run)
         await fetch_value(primary + LOCAL, "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')")
-        await assert_unacknowledged(primary, client.accept(run))
+        await assert_unacknowledged(primary, client.dispatch(run))
     changes = await fetch_value(
         primary + LOCAL, "SELECT array_agg(data) FROM pg_logical_slot_get_changes('cdc', NULL, NULL)"
     )
@@ -248,7 +248,7 @@ async def test_doctor_warns(primary: str, options: str, expected: str) -> None:
 
 async def test_dispatch_that_waits_for_the_standby_blocks_no_notification(primary: str) -> None:
     async with open_clients(primary, "client") as (_, client):
-        dispatch = asyncio.create_task(client.accept(plain.envelope()))
+        dispatch = asyncio.create_task(client.dispatch(plain.envelope()))
         while not await fetch_value(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
             await asyncio.sleep(0.01)
         # A commit with a notification locks database 0.
@@ -261,6 +261,6 @@ async def test_role_that_cannot_read_the_workers_can_dispatch(primary: str) -> N
     await fetch_value(primary + LOCAL, "REVOKE SELECT ON actorjobs_workers FROM jobs_producer")
     try:
         async with aj.Runtime(store=as_role(primary, "producer") + LOCAL, jobs=[plain]).client() as client:
-            assert not (await client.accept(plain.envelope())).existing
+            assert not (await client.dispatch(plain.envelope())).existing
     finally:
         await fetch_value(primary + LOCAL, "GRANT SELECT ON actorjobs_workers TO jobs_producer")

@@ -237,20 +237,20 @@ class PipeDispatcher:
         self.runs: RunReader = PipeReader(requests)
         self.batches: BatchClient = PipeBatches(requests)
 
-    def has_job(self, job: str) -> bool:
+    def _has_job(self, job: str) -> bool:
         return job in self._jobs
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        return (await self.accept_many([envelope], tx=tx))[0]
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        return (await self._accept_many([envelope], tx=tx))[0]
 
-    async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         if await is_caller_in_atomic_block():
             raise _atomic_block_error()
         encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
         results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
         return [Accepted(**result) for result in results]
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         return self._accept_many_sync([envelope], tx)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:

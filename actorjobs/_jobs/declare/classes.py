@@ -263,8 +263,8 @@ class Job(Generic[P, R, C]):
             An envelope for `Runtime.dispatch`, `Runtime.dispatch_many`, or a batch.
 
         Raises:
-            PayloadInvalid: The payload does not match the job's type or exceeds 256
-                KiB.
+            PayloadInvalid: The payload does not match the job's type or exceeds its
+                `max_size`.
             InvalidOption: An option is unknown or invalid.
         """
         return _dispatchable(cls).envelope(payload, **options)
@@ -310,8 +310,8 @@ class Job(Generic[P, R, C]):
             duplicate.
 
         Raises:
-            PayloadInvalid: The payload does not match the job's type or exceeds 256
-                KiB.
+            PayloadInvalid: The payload does not match the job's type or exceeds its
+                `max_size`.
             InvalidOption: An option is unknown or invalid.
             NoRuntime: No runtime is open.
             AmbiguousRuntime: Several runtimes are open, and the job is not registered

@@ -251,10 +251,10 @@ class Batch:
     async def _accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         """Dispatch the batch's envelopes, skipping runs that an earlier attempt added."""
         if not self._is_resumed:
-            return await self._dispatcher.accept_many(envelopes)
+            return await self._dispatcher._accept_many(envelopes)
         matches = await self._match(envelopes)
         new = [match for match in matches if isinstance(match, Envelope)]
-        return _merge(matches, await self._dispatcher.accept_many(new) if new else ())
+        return _merge(matches, await self._dispatcher._accept_many(new) if new else ())
 
     async def _match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         if self._match_prior is None:

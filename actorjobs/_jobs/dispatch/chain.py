@@ -71,7 +71,7 @@ class Chain(Generic[R_co]):
         """
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
-        accepted = await dispatcher.accept_many(self._envelopes, tx=transaction)
+        accepted = await dispatcher._accept_many(self._envelopes, tx=transaction)
         return self._build_handle(accepted, dispatcher)
 
     def dispatch_sync(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:

@@ -316,12 +316,12 @@ class DispatchRequest(Generic[R]):
     async def send(self, dispatcher: Dispatcher | None = None) -> RunHandle[R]:
         """Send the request to `dispatcher`, which defaults to the open runtime."""
         dispatcher = dispatcher or find_dispatcher(self.envelope.job)
-        return self.build_handle(await dispatcher.accept(self.envelope, tx=self.tx), dispatcher)
+        return self.build_handle(await dispatcher._accept(self.envelope, tx=self.tx), dispatcher)  # pyright: ignore[reportPrivateUsage]
 
     def send_sync(self) -> RunHandle[R]:
         """Send the request from a thread other than the event loop's thread."""
         dispatcher = find_dispatcher(self.envelope.job)
-        return self.build_handle(dispatcher.accept_sync(self.envelope, tx=self.tx), dispatcher)
+        return self.build_handle(dispatcher._accept_sync(self.envelope, tx=self.tx), dispatcher)  # pyright: ignore[reportPrivateUsage]
 
     def build_handle(self, accepted: Accepted, dispatcher: Dispatcher) -> RunHandle[R]:
         """Return the handle of the accepted run."""
@@ -527,8 +527,8 @@ class Dispatchable(BaseDispatchable[R], Generic[P, R]):
             An envelope for `Runtime.dispatch`, `Runtime.dispatch_many`, or a batch.
 
         Raises:
-            PayloadInvalid: The payload does not match the job's type or exceeds 256
-                KiB.
+            PayloadInvalid: The payload does not match the job's type or exceeds its
+                `max_size`.
             InvalidOption: An option is unknown or invalid.
         """
         return self._envelope(self._request(payload, **options))
@@ -571,8 +571,8 @@ class Dispatchable(BaseDispatchable[R], Generic[P, R]):
             duplicate.
 
         Raises:
-            PayloadInvalid: The payload does not match the job's type or exceeds 256
-                KiB.
+            PayloadInvalid: The payload does not match the job's type or exceeds its
+                `max_size`.
             InvalidOption: An option is unknown or invalid.
             NoRuntime: No runtime is open.
             AmbiguousRuntime: Several runtimes are open, and the job is not registered
@@ -861,6 +861,10 @@ class DispatchMixin:
         Raises:
             PayloadInvalid: The payload does not match the job's type.
             InvalidOption: `job` is not a job or an envelope, or an option is invalid.
+            IdempotencyConflict: The idempotency key was used with a different payload.
+            DuplicateRun: A unique job rejected a duplicate.
+            PolicyDenied: The policy denied the dispatch.
+            StoreUnavailable: The database is unavailable.
         """
         return await self._dispatch(job, args, kwargs)
 

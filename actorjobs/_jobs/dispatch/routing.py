@@ -101,17 +101,17 @@ class Dispatcher(Protocol):
     @property
     def runs(self) -> RunReader: ...
 
-    def has_job(self, job: str) -> bool:
+    def _has_job(self, job: str) -> bool:
         """Return `True` if a job with this name is registered."""
         ...
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted: ...
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted: ...
 
-    async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Accept the envelopes atomically."""
         ...
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Accept an envelope from a thread other than the event loop's thread."""
         ...
 
@@ -376,7 +376,7 @@ def find_dispatcher(job: str) -> Dispatcher:
         raise NoRuntime(FORKED_MESSAGE)
     if not _open:
         raise NoRuntime(f"No runtime is open to dispatch {job!r}. {how_to_open()}")
-    candidates = [candidate for candidate in _open if candidate.has_job(job)]
+    candidates = [candidate for candidate in _open if candidate._has_job(job)]  # pyright: ignore[reportPrivateUsage]
     if len(candidates) == 1:
         return candidates[0]
     raise AmbiguousRuntime(

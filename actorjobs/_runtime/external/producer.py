@@ -189,15 +189,8 @@ class Producer(DispatchMixin, Dispatcher):
         """Always raises `StoreRequired`, because runs are kept in the database."""
         raise StoreRequired(needs_database("Reading or changing a run"))
 
-    def has_job(self, job: str) -> bool:
-        """Check whether a job is registered.
-
-        Args:
-            job: A job name.
-
-        Returns:
-            `False`, because a producer publishes any job without registration.
-        """
+    def _has_job(self, job: str) -> bool:
+        """Check whether a job is registered."""
         return False
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
@@ -215,26 +208,8 @@ class Producer(DispatchMixin, Dispatcher):
         """
         raise StoreRequired(needs_database("Dispatching several runs atomically"))
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Publish an envelope, and wait for RabbitMQ's confirmation.
-
-        This is the low-level operation behind `dispatch()`. Publishing the same envelope
-        twice creates only one run, so it is safe to retry.
-
-        Args:
-            envelope: The envelope to publish.
-            tx: Must be `None`.
-
-        Returns:
-            The ID that the run will have. `existing` is always `False`, because the
-            worker detects duplicates later.
-
-        Raises:
-            StoreRequired: `tx` is given, or the envelope refers to other runs.
-            UnknownQueue: The queue does not exist in RabbitMQ.
-            BrokerUnavailable: RabbitMQ did not confirm the message. The error says
-                whether it may have been published anyway.
-        """
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Publish an envelope, and wait for RabbitMQ's confirmation."""
         if tx is not None:
             raise StoreRequired(needs_database("A dispatch with tx="))
         return await wrap_in_middleware(self._publish, self._middleware)(with_step_key(envelope))
@@ -252,34 +227,16 @@ class Producer(DispatchMixin, Dispatcher):
             await session.publisher.publish(traced.queue, JobMessage.from_envelope(traced, now=datetime.now(UTC)))
         return Accepted(run_id=envelope.id, existing=False)
 
-    async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Reject an atomic dispatch, which RabbitMQ cannot provide.
-
-        Args:
-            envelopes: The envelopes of a chain or another atomic dispatch.
-            tx: An application transaction.
-
-        Raises:
-            StoreRequired: Always. To publish many jobs, gather their dispatches.
-        """
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        """Reject an atomic dispatch, which RabbitMQ cannot provide."""
         await self.dispatch_many(envelopes, tx=tx)
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Publish an envelope from a thread other than the event loop's.
-
-        This is the blocking counterpart of `accept()` and raises the same errors.
-
-        Args:
-            envelope: The envelope to publish.
-            tx: Must be `None`.
-
-        Returns:
-            The ID that the run will have.
-        """
-        return run_on_loop(self._session.loop, lambda: self.accept(envelope, tx=tx))
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        """Publish an envelope from a thread other than the event loop's."""
+        return run_on_loop(self._session.loop, lambda: self._accept(envelope, tx=tx))
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
-        return run_on_loop(self._session.loop, lambda: self.accept_many(envelopes, tx=tx))
+        return run_on_loop(self._session.loop, lambda: self._accept_many(envelopes, tx=tx))
 
     @property
     def _session(self) -> _Session:

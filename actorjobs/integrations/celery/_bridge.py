@@ -119,8 +119,9 @@ async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
                 run = run.model_copy(update={"batch": (await batches.enter_async_context(batch)).id})
             envelopes.append(run)
         if len(envelopes) == 1:
-            return await runtime.accept(envelopes[0])  # This allows a group commit.
-        return (await runtime.accept_many(envelopes))[0]
+            # This allows a group commit.
+            return await runtime._accept(envelopes[0])  # pyright: ignore[reportPrivateUsage]
+        return (await runtime._accept_many(envelopes))[0]  # pyright: ignore[reportPrivateUsage]
 
 
 async def requeue_rejected(

@@ -166,7 +166,7 @@ async def test_redelivery_from_a_producer_is_dropped_after_its_run_was_replaced(
     first, second = (debounced.options(delay=3600).envelope(page=7, revision=revision) for revision in (1, 2))
     async with broker.runtime(debounced) as worker, broker.producer() as producer:
         for count, envelope in enumerate((first, second, first), 1):
-            await producer.accept(envelope)
+            await producer.dispatch(envelope)
             await wait_until_recorded(worker, count)
         assert [run.payload for run in await worker.runs.list()] == [second.payload]
 

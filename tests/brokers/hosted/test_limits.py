@@ -50,10 +50,10 @@ async def limited(node: Node, vhost: str, scope: str, name: str, value: int) -> 
 
 
 async def publish_and_wait(producer: aj.Producer, worker: aj.Runtime) -> None:
-    accepted = await producer.accept(quick.envelope())
+    handle = await producer.dispatch(quick.envelope())
 
     async def has_succeeded() -> bool:
-        return accepted.run_id in [run.id for run in await worker.runs.list(state="succeeded")]
+        return handle.id in [run.id for run in await worker.runs.list(state="succeeded")]
 
     await becomes(has_succeeded)
 
@@ -110,7 +110,7 @@ async def test_limit_is_a_reported_outage(
 async def test_producer_quotes_the_limit(node: Node, url: str, vhost: str, name: str) -> None:
     async with limited(node, vhost, "user", name, 0), aj.Producer(url) as producer:
         with pytest.raises(BrokerUnavailable, match=r"NOT_ALLOWED .* limit"):
-            await producer.accept(quick.envelope())
+            await producer.dispatch(quick.envelope())
         assert "limit" in str(producer.health)
 
 

@@ -88,7 +88,7 @@ async def test_restricted_queue_is_drained(
         await broker.wait_for_depth(broker.work, 0)
         for _ in range(10):
             await dispatch(worker, 10)
-            await producer.accept(echo.envelope("published"))
+            await producer.dispatch(echo.envelope("published"))
         await wait_until_recorded(worker, 10)
         await broker.wait_for_depth(broker.work, 0)
         await broker.wait_for_depth(broker.rejected, 1)
@@ -118,7 +118,7 @@ async def test_producer_waits_for_a_full_queue_to_drain(broker: Broker, set_poli
         await broker.wait_for_depth(broker.work, 50)
     await set_policy(LENGTH)
     async with broker.producer() as producer:
-        publishing = asyncio.create_task(producer.accept(echo.envelope("published")))
+        publishing = asyncio.create_task(producer.dispatch(echo.envelope("published")))
         async with broker.runtime() as worker:
             await publishing
             await wait_until_recorded(worker, 1)

@@ -93,7 +93,7 @@ class Tasks(TransactionTestCase):
             result.task.module_path for result in results
         ]
         assert [result.return_value for result in results] == ["indexed", "warm"]
-        assert runtime.has_job(search.optimize.name)
+        assert runtime._has_job(search.optimize.name)
 
     def test_finished_signal_is_sent_only_for_finished_runs(self) -> None:
         finished: list[TaskResult] = []

@@ -130,7 +130,7 @@ async def test_every_panel_and_selector_has_data(deployment: Deployment, broker_
         # The processes inherit one instance ID, but must not overwrite each other's series.
         await deployment.expect("sum (actorjobs_worker_slots_limit) == 2 * (5 + 3)", "actorjobs_queue_depth")
         async with aj.Producer(broker_url, namespace=deployment.namespace) as producer:
-            await producer.accept(fleet.feed.envelope(0))
+            await producer.dispatch(fleet.feed.envelope(0))
         await deployment.expect(*panels, *(f"{counter} > 0" for counter in counters))
         await deployment.expect("count (count by (instance) (actorjobs_queue_depth)) == 1", paths=("scrape",))
         await deployment.expect('absent(ALERTS{alertname=~"Actorjobs(Broker.+|Metrics.+|NoWorkers)"})')

@@ -202,9 +202,9 @@ async def test_published_jobs_are_counted(make_runtime: MakeRuntime, rabbitmq_se
             aj.Producer(rabbitmq_server, namespace=namespace) as producer,
         ):
             await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 1})
-            await producer.accept(latched.options(idempotency_key="key").envelope(Work()))
+            await producer.dispatch(latched.options(idempotency_key="key").envelope(Work()))
             await measured.until(lambda: outcomes() == {"recorded": 1})
-            await producer.accept(latched.options(idempotency_key="key").envelope(Work(n=1)))
+            await producer.dispatch(latched.options(idempotency_key="key").envelope(Work(n=1)))
             await measured.until(lambda: outcomes() == {"recorded": 1, "rejected": 1})
     finally:
         await forget(rabbitmq_server, namespace)

@@ -77,14 +77,14 @@ class FakeDispatcher:
     def runs(self) -> Any:
         return None
 
-    def has_job(self, job: str) -> bool:
+    def _has_job(self, job: str) -> bool:
         return True
 
-    async def accept(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
+    async def _accept(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
         self.envelopes.append(envelope)
         return Accepted(run_id="accepted", existing=False)
 
-    def accept_sync(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
+    def _accept_sync(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
         raise AssertionError("a handler dispatches on the loop")
 
 

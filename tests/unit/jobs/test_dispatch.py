@@ -72,14 +72,14 @@ class Recorder:
     def runs(self) -> Recorder:
         return self
 
-    def has_job(self, job: str) -> bool:
+    def _has_job(self, job: str) -> bool:
         return True
 
-    async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         self.accepted.append((envelope, tx, "async"))
         return Accepted(run_id="run-" + envelope.job, existing=True)
 
-    def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         self.accepted.append((envelope, tx, "sync"))
         return Accepted(run_id="run-" + envelope.job, existing=False)
 
