@@ -19,7 +19,7 @@ from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
 from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, new_id
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
 from actorjobs.errors import InvalidOption, RunNotFound
 

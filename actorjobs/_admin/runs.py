@@ -68,10 +68,10 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
+from actorjobs._store.durable.inbox import Delivery, Message
+from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
-from actorjobs._store.workflows.inbox import Delivery, Message
-from actorjobs._store.workflows.rewind import ReplayRefused
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number

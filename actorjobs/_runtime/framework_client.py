@@ -45,7 +45,7 @@ from actorjobs.telemetry._metrics.runs import RunMetrics
 
 if TYPE_CHECKING:
     from actorjobs._admin.api import AdminApi
-    from actorjobs._store.workflows.inbox import Delivery, Message
+    from actorjobs._store.durable.inbox import Delivery, Message
 
 T = TypeVar("T")
 

@@ -34,6 +34,8 @@ from actorjobs._model.run import BatchState, RunState
 from actorjobs._store.admin.audit import AUDIT_RETENTION
 from actorjobs._store.admin.bulk_operations import OPERATION_RETENTION
 from actorjobs._store.context import RUN_DETAILS, StoreContext, delete_runs
+from actorjobs._store.dependencies.batches import callback_batch_ids, has_needed_member, is_batch_needed
+from actorjobs._store.dependencies.graph import is_awaited, is_needed
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.reports import PurgeResult
@@ -42,8 +44,6 @@ from actorjobs._store.schema.bulk import delete_among, delete_rows
 from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, Conditions, as_indexed, batches, dependencies, limit_keys, runs
 from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
-from actorjobs._store.workflows.batches import callback_batch_ids, has_needed_member, is_batch_needed
-from actorjobs._store.workflows.graph import is_awaited, is_needed
 from actorjobs.errors import StorePermissionDenied
 
 DEAD_WORKER_RETENTION = timedelta(days=1)

@@ -15,6 +15,7 @@ from actorjobs._store.context import (
     record_event,
     writes,
 )
+from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.purge import Periods, Purger
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import PurgeResult
@@ -24,7 +25,6 @@ from actorjobs._store.schema.tables import (
     runs,
 )
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
-from actorjobs._store.workflows.uniqueness import reinstate_superseded, reopen_superseded
 
 EXPIRED_REASON = "expired before it could start"
 

@@ -23,6 +23,7 @@ from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.lifecycle import transitions as changes
 from actorjobs._store.limits.overrides import load_settings
 from actorjobs._store.records import RunSummary, WorkerMetadata
 from actorjobs._store.reports import DueSchedules, ScheduleInfo, TickResult
@@ -36,7 +37,6 @@ from actorjobs._store.sql.rows import (
     sanitize_row,
 )
 from actorjobs._store.user_transactions import UserTransactions
-from actorjobs._store.workflows import transitions as changes
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
 
 HOLD_INTERVAL: Final = timedelta(seconds=1)

@@ -14,11 +14,11 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
 from actorjobs._jobs.partitions import Partitions
-from actorjobs._store.admission import LazyAdmission
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.backends.registry import get_backend, open_database
 from actorjobs._store.context import MAX_CONCURRENT_REQUESTS, StoreContext
 from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.lazy_admission import LazyAdmission
 from actorjobs._store.records import Notification
 from actorjobs._store.schema.comparison import find_unbuilt_indexes
 from actorjobs._store.sql.cipher import Cipher
@@ -110,8 +110,13 @@ class Store:
         from actorjobs._store.admin.privacy import PrivacyStore
         from actorjobs._store.admin.runs import RunStore
         from actorjobs._store.admin.sessions import SessionStore
+        from actorjobs._store.dependencies.batches import BatchStore
+        from actorjobs._store.durable.inbox import Inbox
+        from actorjobs._store.durable.journal import JournalStore, SuspensionHook
         from actorjobs._store.engine.attempts import Attempts
         from actorjobs._store.engine.workers import Workers
+        from actorjobs._store.lifecycle.unblocking import DependencyStore
+        from actorjobs._store.lifecycle.uniqueness import yield_to_newer_run
         from actorjobs._store.limits.breakers import BreakerHook
         from actorjobs._store.limits.claims import PartitionClaimer
         from actorjobs._store.limits.keys import KeyLocks
@@ -123,13 +128,8 @@ class Store:
         from actorjobs._store.schedules import ScheduleStore
         from actorjobs._store.search.error_groups import ErrorGroups
         from actorjobs._store.search.statistics import Statistics
+        from actorjobs._store.streams import StreamStore
         from actorjobs._store.versions.results import ResultVersionHook
-        from actorjobs._store.workflows.batches import BatchStore
-        from actorjobs._store.workflows.dependencies import DependencyStore
-        from actorjobs._store.workflows.inbox import Inbox
-        from actorjobs._store.workflows.journal import JournalStore, SuspensionHook
-        from actorjobs._store.workflows.streams import StreamStore
-        from actorjobs._store.workflows.uniqueness import yield_to_newer_run
 
         context = self._context
         user_transactions = self._user_transactions

@@ -26,7 +26,7 @@ from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
-from actorjobs._store.workflows.inbox import Delivery, Message
+from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
 from actorjobs._worker.dependencies import DependencyResolver

@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field
 
 import actorjobs as aj
 from actorjobs._codec import LIMITS, MAX_DEPTH
-from actorjobs._store.workflows.journal import JournalStore
+from actorjobs._store.durable.journal import JournalStore
 from actorjobs.testing import InlineDispatcher
 from tests.durable.effects import DAY, done
 from tests.store.conformance.support import statements

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs._model.claims import Settlement
+from actorjobs._store.durable.journal import JournalStore
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages
-from actorjobs._store.workflows.journal import JournalStore
 from tests.durable.effects import done
 from tests.store.conformance.support import statements
 from tests.support.waiting import TIMEOUT_SECONDS, until

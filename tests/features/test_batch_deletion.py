@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 from sqlalchemy.util import await_only
 
 import actorjobs as aj
-from actorjobs._store.workflows import batches
+from actorjobs._store.dependencies import batches
 from tests.conftest import MakeRuntime
 
 calls: list[str] = []

@@ -11,7 +11,7 @@ from sqlalchemy import event
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest, release_claim
 from actorjobs._runtime.runtime import get_store
-from actorjobs._store.workflows import journal
+from actorjobs._store.durable import journal
 from tests.replication.support import diagnose_replication, fetch_value
 from tests.support.waiting import TIMEOUT_SECONDS
 

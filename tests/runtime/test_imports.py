@@ -201,8 +201,11 @@ def test_client_imports_neither_the_worker_nor_the_admin_api(sqlite_url: str) ->
         "actorjobs._isolation.bootstrap",
         "actorjobs._jobs.durable",
         "actorjobs._store.admin",
+        "actorjobs._store.dependencies",
+        "actorjobs._store.durable",
+        "actorjobs._store.lifecycle",
         "actorjobs._store.limits.claims",
-        "actorjobs._store.workflows",
+        "actorjobs._store.streams",
         "actorjobs._worker.recovery",
         "sqlalchemy.orm",
     }

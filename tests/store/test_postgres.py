@@ -29,12 +29,12 @@ from actorjobs._store import Store, open_store
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
+from actorjobs._store.lifecycle import admission
 from actorjobs._store.purge import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
 from actorjobs._store.sql import migrate, pooled, scan_cursor
 from actorjobs._store.sql.new_rows import envelopes_to_rows
-from actorjobs._store.workflows import admission
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,

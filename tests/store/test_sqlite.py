@@ -27,9 +27,9 @@ from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite import dialect as sqlite_dialect
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
+from actorjobs._store.durable.inbox import Message
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import VERSION_TABLE, metadata
-from actorjobs._store.workflows.inbox import Message
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs._store.workflows.streams import StreamStore
+from actorjobs._store.streams import StreamStore
 from tests.conftest import MakeRuntime
 from tests.streams.jobs import plain, read, say
 

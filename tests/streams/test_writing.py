@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs._model.claims import Fence
 from actorjobs._model.streams import Record, Segment, Source, Stream
-from actorjobs._store.workflows.streams import StreamStore
+from actorjobs._store.streams import StreamStore
 from actorjobs.testing import InlineDispatcher, fake_context
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime

@@ -13,7 +13,7 @@ from actorjobs._cli.output import print_json, print_list, print_table
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime.redaction import redact_runs
 from actorjobs._runtime.runtime import Runtime
-from actorjobs._store.workflows.batches import callback_batch_ids
+from actorjobs._store.dependencies.batches import callback_batch_ids
 
 app = typer.Typer(no_args_is_help=True)
 

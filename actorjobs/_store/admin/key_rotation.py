@@ -12,11 +12,11 @@ from sqlalchemy import Connection, Table, and_, literal, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, parse_key_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schedules import scheduled_job_name
 from actorjobs._store.schema.bulk import update_rows
 from actorjobs._store.schema.tables import metadata, runs
 from actorjobs._store.sql.cipher import COLUMNS, CORRUPT
-from actorjobs._store.workflows.batches import callback_jobs
 
 ROTATION_BATCH_SIZE: Final = 200
 

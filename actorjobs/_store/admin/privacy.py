@@ -20,6 +20,7 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
+from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schema.bulk import Change, delete_rows, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -41,8 +42,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.batches import callback_jobs
-from actorjobs._store.workflows.streams import read_segment
+from actorjobs._store.streams import read_segment
 from actorjobs.errors import ActorJobsError
 
 PAGE_SIZE = 200

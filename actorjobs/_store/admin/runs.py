@@ -24,6 +24,20 @@ from actorjobs._model.run import (
 )
 from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
+from actorjobs._store.dependencies.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
+from actorjobs._store.dependencies.graph import is_needed
+from actorjobs._store.dependencies.successors import transfer_relations
+from actorjobs._store.durable.rewind import (
+    check_retries,
+    end_timers,
+    guards_undone_keys,
+    keep_cancellations,
+    reopen_journals,
+    rewind,
+)
+from actorjobs._store.durable.waits import find_deadlocks
+from actorjobs._store.lifecycle import transitions as changes
+from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
@@ -55,22 +69,8 @@ from actorjobs._store.sql.rows import (
     row_to_summary,
     sanitize_row,
 )
+from actorjobs._store.streams import rewind_stream
 from actorjobs._store.versions.keys import is_repeated
-from actorjobs._store.workflows import transitions as changes
-from actorjobs._store.workflows.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
-from actorjobs._store.workflows.graph import is_needed
-from actorjobs._store.workflows.rewind import (
-    check_retries,
-    end_timers,
-    guards_undone_keys,
-    keep_cancellations,
-    reopen_journals,
-    rewind,
-)
-from actorjobs._store.workflows.streams import rewind_stream
-from actorjobs._store.workflows.successors import transfer_relations
-from actorjobs._store.workflows.uniqueness import reinstate_superseded, reopen_superseded
-from actorjobs._store.workflows.waits import find_deadlocks
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
 COUNT_PAGE_SIZE = 1000

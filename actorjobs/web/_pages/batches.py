@@ -14,7 +14,7 @@ from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
 from actorjobs._runtime.runtime import get_store
-from actorjobs._store.workflows.batches import callback_batch_ids
+from actorjobs._store.dependencies.batches import callback_batch_ids
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import require_action
 from actorjobs.web._http import form_value

@@ -12,7 +12,7 @@ from actorjobs._model.lifecycle import Suspension
 from actorjobs._model.run import Outcome, new_id
 from actorjobs._model.streams import Segment
 from actorjobs._store.admin.logs import MAX_LOGGED_ATTEMPTS
-from actorjobs._store.workflows.inbox import Message
+from actorjobs._store.durable.inbox import Message
 from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.support import JOB, accepted, envelope, take

@@ -25,6 +25,26 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.dependencies.batches import (
+    find_next_actions,
+    find_parent_batches,
+    find_pending_actions,
+    perform_actions,
+    resume_batches,
+)
+from actorjobs._store.dependencies.graph import (
+    BATCH_SIZE,
+    IS_BLOCKED,
+    find_current_link,
+    find_dependent_batches,
+    find_failed_dependencies,
+    upstream_runs,
+)
+from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
+from actorjobs._store.durable.inbox import adopt_messages
+from actorjobs._store.durable.wakeups import signal_waits
+from actorjobs._store.lifecycle import transitions as changes
+from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import fetch_among, lock_rows, update_runs
@@ -34,26 +54,6 @@ from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import Row, row_to_summary
 from actorjobs._store.versions.keys import prepare_keys
 from actorjobs._store.versions.results import complete_link, set_link_versions
-from actorjobs._store.workflows import transitions as changes
-from actorjobs._store.workflows.batches import (
-    find_next_actions,
-    find_parent_batches,
-    find_pending_actions,
-    perform_actions,
-    resume_batches,
-)
-from actorjobs._store.workflows.graph import (
-    BATCH_SIZE,
-    IS_BLOCKED,
-    find_current_link,
-    find_dependent_batches,
-    find_failed_dependencies,
-    upstream_runs,
-)
-from actorjobs._store.workflows.inbox import adopt_messages
-from actorjobs._store.workflows.successors import find_current_holders, restore_dependents, substitute
-from actorjobs._store.workflows.uniqueness import describe_as_dispatch, start_unique
-from actorjobs._store.workflows.wakeups import signal_waits
 from actorjobs.errors import ActorJobsError, PayloadInvalid
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]

@@ -28,6 +28,8 @@ from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, fence_conditions, finished_digest, record_events
+from actorjobs._store.dependencies.graph import find_dependents, find_journaled
+from actorjobs._store.dependencies.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
 from actorjobs._store.limits.positions import pin
 from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_rows, update_rows, update_runs
 from actorjobs._store.schema.columns import among, id_text
@@ -35,8 +37,6 @@ from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, 
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, read_json_column, row_to_envelope
 from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges, get_scope
-from actorjobs._store.workflows.graph import find_dependents, find_journaled
-from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
 from actorjobs.errors import PayloadInvalid
 
 K = TypeVar("K")

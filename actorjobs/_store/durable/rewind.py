@@ -31,16 +31,16 @@ from actorjobs._model.journal import (
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.batches import detach_batches
+from actorjobs._store.dependencies.graph import Lineage, find_compensated_descendants, find_journaled, has_role
+from actorjobs._store.dependencies.successors import find_current_holders
+from actorjobs._store.durable.inbox import PENDING, RECEIVED
+from actorjobs._store.durable.waits import unregister
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
-from actorjobs._store.workflows.batches import detach_batches
-from actorjobs._store.workflows.graph import Lineage, find_compensated_descendants, find_journaled, has_role
-from actorjobs._store.workflows.inbox import PENDING, RECEIVED
-from actorjobs._store.workflows.streams import copy_stream
-from actorjobs._store.workflows.successors import find_current_holders
-from actorjobs._store.workflows.waits import unregister
+from actorjobs._store.streams import copy_stream
 from actorjobs.errors import InvalidOption, RunStateConflict
 
 _ID_TIMESTAMP_LENGTH = 18

@@ -22,14 +22,14 @@ from actorjobs._model.journal import Entry, StepState, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
 from actorjobs._model.run import NIL_ID, RunState, describe_state, is_run_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.graph import Upstream
+from actorjobs._store.dependencies.successors import find_current_holders
+from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.graph import Upstream
-from actorjobs._store.workflows.inbox import PENDING, RECEIVED
-from actorjobs._store.workflows.successors import find_current_holders
 
 K = TypeVar("K")
 

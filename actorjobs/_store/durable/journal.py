@@ -36,7 +36,12 @@ from actorjobs._store.context import (
     sanitize_text,
     writes,
 )
+from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
+from actorjobs._store.durable.rewind import load_recovery
+from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
+from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
+from actorjobs._store.run_locks import lock_runs
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -53,10 +58,6 @@ from actorjobs._store.sql.cipher import COLUMNS
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
-from actorjobs._store.workflows.inbox import PENDING, REJECTED, adopt_messages
-from actorjobs._store.workflows.rewind import load_recovery
-from actorjobs._store.workflows.waits import WaitGroup, find_deadlocks, unregister
-from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, find_ready_waits, lock_runs
 from actorjobs.errors import EncryptionKeyMissing, LeaseLost
 
 KEY_RETENTION = timedelta(days=7)

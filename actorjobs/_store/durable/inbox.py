@@ -19,6 +19,10 @@ from actorjobs._model.journal import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import NIL_ID, Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.dependencies.graph import BATCH_SIZE
+from actorjobs._store.dependencies.successors import find_current_holders
+from actorjobs._store.durable.wakeups import SUSPENDED_STATES, wake_unless_lost
+from actorjobs._store.run_locks import lock_runs
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
@@ -27,9 +31,6 @@ from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.jobs import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
-from actorjobs._store.workflows.graph import BATCH_SIZE
-from actorjobs._store.workflows.successors import find_current_holders
-from actorjobs._store.workflows.wakeups import SUSPENDED_STATES, lock_runs, wake_unless_lost
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 

@@ -55,6 +55,13 @@ from actorjobs._model.run import (
     parse_batch_id,
 )
 from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.dependencies.graph import (
+    BATCH_SIZE,
+    find_dependent_batches,
+    find_failed_dependencies,
+    is_active_parent,
+    is_awaited,
+)
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.reports import BatchFlow
 from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
@@ -62,13 +69,6 @@ from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
-from actorjobs._store.workflows.graph import (
-    BATCH_SIZE,
-    find_dependent_batches,
-    find_failed_dependencies,
-    is_active_parent,
-    is_awaited,
-)
 from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 
 CALLBACKS = ("then", "catch", "finally")

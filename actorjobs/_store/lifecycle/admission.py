@@ -19,25 +19,18 @@ from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, has_exclusive_key
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, record_events
-from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
-from actorjobs._store.engine.extensions import AdmissionResult
-from actorjobs._store.schema.bulk import lock_rows, update_runs
-from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import runs
-from actorjobs._store.sql.new_rows import NewRows, NewRun
-from actorjobs._store.sql.rows import Row
-from actorjobs._store.versions.keys import fetch_holders, find_held_under_aliases, is_repeated, prepare_keys
-from actorjobs._store.versions.step_keys import StepKeys, has_content_key
-from actorjobs._store.workflows.graph import find_journaled
-from actorjobs._store.workflows.new_dependencies import (
+from actorjobs._store.dependencies.graph import find_journaled
+from actorjobs._store.dependencies.references import (
     as_blocked,
     check_dependencies,
     has_dependencies,
     record_dependencies,
 )
-from actorjobs._store.workflows.rewind import ReplayRefused, Succession, copy_journal, plan_replays
-from actorjobs._store.workflows.successors import find_current_holders, take_over
-from actorjobs._store.workflows.uniqueness import (
+from actorjobs._store.dependencies.successors import find_current_holders, take_over
+from actorjobs._store.durable.rewind import ReplayRefused, Succession, copy_journal, plan_replays
+from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
+from actorjobs._store.engine.extensions import AdmissionResult
+from actorjobs._store.lifecycle.uniqueness import (
     find_replaceable,
     is_unique_while_queued,
     lock_duplicates,
@@ -45,6 +38,13 @@ from actorjobs._store.workflows.uniqueness import (
     replace,
     supersede,
 )
+from actorjobs._store.schema.bulk import lock_rows, update_runs
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.new_rows import NewRows, NewRun
+from actorjobs._store.sql.rows import Row
+from actorjobs._store.versions.keys import fetch_holders, find_held_under_aliases, is_repeated, prepare_keys
+from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
 
 KEY_LOCK_TIMEOUT = 5.0

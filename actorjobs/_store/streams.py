@@ -16,13 +16,13 @@ from actorjobs._model.run import RunState
 from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.run_locks import lock_runs
 from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.user_transactions import UserTransactions
-from actorjobs._store.workflows.wakeups import lock_runs
 from actorjobs.errors import EncryptionKeyMissing, ResultInvalid
 
 RUNS_PER_QUERY = 50

@@ -12,15 +12,15 @@ from sqlalchemy import Connection, insert, select
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, is_run_id, parse_batch_id
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.batches import check_batches_open
+from actorjobs._store.dependencies.graph import Upstream, find_dependents
+from actorjobs._store.dependencies.successors import add_to_batches, find_current_holders
 from actorjobs._store.schema.bulk import insert_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.versions.keys import fetch_holders
 from actorjobs._store.versions.results import find_source_versions
-from actorjobs._store.workflows.batches import check_batches_open
-from actorjobs._store.workflows.graph import Upstream, find_dependents
-from actorjobs._store.workflows.successors import add_to_batches, find_current_holders
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStateConflict
 
 

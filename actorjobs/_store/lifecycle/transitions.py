@@ -20,17 +20,11 @@ from actorjobs._store.context import (
     record_events,
     sanitize_text,
 )
-from actorjobs._store.limits.positions import is_holder, pin
-from actorjobs._store.schema.bulk import update_runs
-from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import dependencies, runs
-from actorjobs._store.sql.new_rows import digest_at
-from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
-from actorjobs._store.versions.keys import prepare_keys
-from actorjobs._store.workflows.batches import reopen_batches
-from actorjobs._store.workflows.graph import find_journaled, has_role
-from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
-from actorjobs._store.workflows.uniqueness import (
+from actorjobs._store.dependencies.batches import reopen_batches
+from actorjobs._store.dependencies.graph import find_journaled, has_role
+from actorjobs._store.dependencies.successors import block_again, reopened_values, restore_dependents
+from actorjobs._store.durable.wakeups import wake
+from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
     lock_started_duplicates,
@@ -38,7 +32,13 @@ from actorjobs._store.workflows.uniqueness import (
     reopen_superseded,
     supersede_older,
 )
-from actorjobs._store.workflows.wakeups import wake
+from actorjobs._store.limits.positions import is_holder, pin
+from actorjobs._store.schema.bulk import update_runs
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import dependencies, runs
+from actorjobs._store.sql.new_rows import digest_at
+from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
+from actorjobs._store.versions.keys import prepare_keys
 from actorjobs.errors import DuplicateRun
 
 CANCEL_COLUMNS = (

@@ -11,31 +11,22 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 
-from sqlalchemy import Connection, bindparam, or_, select, update
+from sqlalchemy import Connection, or_, select, update
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.graph import BATCH_SIZE
+from actorjobs._store.run_locks import lock_runs
 from actorjobs._store.schema.bulk import fetch_among, update_rows
-from actorjobs._store.schema.columns import among, force_index
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
-from actorjobs._store.sql.rows import Row, sanitize_row
-from actorjobs._store.workflows.graph import BATCH_SIZE
+from actorjobs._store.sql.rows import Row
 
 SUSPENDED_STATES = (RunState.SCHEDULED.value, RunState.RETRYING.value)
 
-_LOCKED_COLUMNS = (
-    *("id", "state", "queue", "job", "tenant", "attempt", "claimed_by", "available_at"),
-    *("replayed_as", "idempotency_key", "cancel_requested_at", "lost_attempts", "order_key"),
-)
-_RUNS = (
-    select(*runs.c[*_LOCKED_COLUMNS])
-    .where(runs.c.namespace == bindparam("namespace"), among(runs.c.id))
-    .order_by(runs.c.id)
-)
-_LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
 _LOST = select(runs.c.id).where(
     attempts.c.run_id == runs.c.id, attempts.c.number == runs.c.attempt, attempts.c.outcome == Outcome.LOST.value
 )
@@ -53,18 +44,6 @@ _PENDING_MESSAGE = (
 _READY = select(waits.c.run_id, waits.c.name).where(
     among(waits.c.run_id), or_(waits.c.state == SIGNALED, waits.c.awaited_id.is_(None) & _PENDING_MESSAGE.is_not(None))
 )
-
-
-def lock_runs(
-    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
-) -> tuple[dict[str, Row], set[str]]:
-    """Lock these runs in ID order, and return their rows and the skipped IDs."""
-    parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
-    query = force_index(_LOCK[skip_locked], runs, "PRIMARY")
-    rows = connection.execute(query, parameters).mappings() if run_ids else ()
-    locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
-    existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()
-    return locked, set(existing).difference(locked)
 
 
 def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:

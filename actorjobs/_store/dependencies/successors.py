@@ -18,12 +18,12 @@ from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
 from actorjobs._store.context import StoreContext, record_event
+from actorjobs._store.dependencies.batches import reopen_batches, transfer_batches
+from actorjobs._store.dependencies.graph import Upstream, find_dependents, select_dependents
 from actorjobs._store.limits.positions import is_holder, pass_positions
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, lock_rows, update_rows, update_runs
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.batches import reopen_batches, transfer_batches
-from actorjobs._store.workflows.graph import Upstream, find_dependents, select_dependents
 
 KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
 _KEYS = select(*runs.c[KEY_COLUMNS])

@@ -1,0 +1,1 @@
+"""The graph of runs: dependencies, batches and successors."""

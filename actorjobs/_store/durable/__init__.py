@@ -1,0 +1,1 @@
+"""The journals, messages and waits of durable runs."""

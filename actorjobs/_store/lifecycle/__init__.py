@@ -1,0 +1,1 @@
+"""State changes that span features: admit, unblock, cancel and reopen runs."""

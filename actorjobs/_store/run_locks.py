@@ -1,0 +1,35 @@
+"""Lock runs before writing to their journals, messages or streams."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from sqlalchemy import Connection, bindparam, select
+
+from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.columns import among, force_index
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.rows import Row, sanitize_row
+
+_LOCKED_COLUMNS = (
+    *("id", "state", "queue", "job", "tenant", "attempt", "claimed_by", "available_at"),
+    *("replayed_as", "idempotency_key", "cancel_requested_at", "lost_attempts", "order_key"),
+)
+_RUNS = (
+    select(*runs.c[*_LOCKED_COLUMNS])
+    .where(runs.c.namespace == bindparam("namespace"), among(runs.c.id))
+    .order_by(runs.c.id)
+)
+_LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
+
+
+def lock_runs(
+    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
+) -> tuple[dict[str, Row], set[str]]:
+    """Lock these runs in ID order, and return their rows and the skipped IDs."""
+    parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
+    query = force_index(_LOCK[skip_locked], runs, "PRIMARY")
+    rows = connection.execute(query, parameters).mappings() if run_ids else ()
+    locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
+    existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()
+    return locked, set(existing).difference(locked)

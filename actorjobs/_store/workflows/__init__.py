@@ -1,1 +1,0 @@
-"""Relations between runs: dependencies, batches, steps, uniqueness and replays."""
