@@ -19,7 +19,6 @@ COMMANDS = {
     "check": ("deploy.check:check", "Check that the application is compatible with its settings and its store."),
     "doctor": ("deploy.doctor:doctor", "Check the settings, store, workers and queues. Exits with status 1 on errors."),
     "dashboard": ("deploy.dashboard:dashboard", "Serve the web dashboard and the admin API."),
-    "canary": ("celery.canary:run_canary", None),
     "demo": ("demo.options:demo", "Run a demo that sends emails and webhooks for 2,000 signups to flaky servers."),
     "worker": ("worker.command:worker", "Start a worker that performs runs until it receives SIGTERM or SIGINT."),
     "runs": ("manage.runs:app", "List, show and change runs."),
@@ -42,9 +41,8 @@ COMMANDS = {
     "make": ("scaffold.command:app", "Scaffold a new job."),
     "bridge": ("celery.commands:bridge_app", "Convert messages from another task queue into runs."),
     "migrate": ("celery.commands:migrate_app", "Generate jobs from the tasks of another task queue."),
-    "try": ("celery.canary:app", "Run one task from another task queue as a canary."),
 }
-"""The location and summary of each subcommand. Hidden subcommands have no summary."""
+"""The location and summary of each subcommand."""
 
 
 @cache
@@ -58,7 +56,7 @@ def _import_command(name: str) -> typer.Typer:
     if isinstance(command, typer.Typer):
         parent.add_typer(command, name=name, help=summary)
     else:
-        parent.command(name, hidden=summary is None)(command)
+        parent.command(name)(command)
     add_store_options(parent)
     return parent
 
@@ -98,7 +96,7 @@ class _RootGroup(TyperGroup):
     def _use_summaries(self) -> Generator[None]:
         """Replace the subcommands with placeholders, to list them without imports."""
         commands = self.commands
-        self.commands = {name: TyperCommand(name, help=summary) for name, (_, summary) in COMMANDS.items() if summary}
+        self.commands = {name: TyperCommand(name, help=summary) for name, (_, summary) in COMMANDS.items()}
         try:
             yield
         finally:

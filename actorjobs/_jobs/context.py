@@ -209,7 +209,6 @@ class JobContext(DispatchMixin, Generic[C]):
     """Whether this attempt or an earlier one has written to the stream."""
     _checkpoint_digest: str | None = None
     _supervisor: Supervisor | None = None
-    _after_checkpoint: Callable[[], Awaitable[None]] | None = None
 
     @property
     def idempotency_key(self) -> str:
@@ -316,8 +315,6 @@ class JobContext(DispatchMixin, Generic[C]):
         self._checkpoint = text
         self._checkpoint_digest = None
         self._state = stored
-        if self._after_checkpoint is not None:
-            await self._after_checkpoint()
 
     async def write_stream(self, value: Any) -> None:
         """Append a value to the run's stream, for `RunHandle.read_stream`.
@@ -520,13 +517,6 @@ class ContextInternals:
         if supervisor is None or result.error is None:
             return result
         return replace(result, error=supervisor.redact(result.error))
-
-    def after_checkpoint(self, callback: Callable[[], Awaitable[None]]) -> None:
-        """Await `callback` after every checkpoint and propagate its errors.
-
-        This also applies to a handler that runs in a child process.
-        """
-        self.context._after_checkpoint = callback
 
     def next_batch_key(self, identity: str) -> str:
         """Return the key of the handler's next batch with this name and these callbacks.

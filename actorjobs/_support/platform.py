@@ -36,10 +36,10 @@ CAN_FORK: Final = sys.platform == "linux" and hasattr(os, "fork")
 """Whether a fork can safely run without `exec`, which rules out macOS."""
 
 
-def require_posix(option: str, remedy: str = "Remove it") -> None:
+def require_posix(option: str) -> None:
     """Raise `InvalidOption` on Windows."""
     if not IS_POSIX:
-        raise InvalidOption(f"{option} requires Linux or macOS, but this is Windows. {remedy}, or use WSL or Docker.")
+        raise InvalidOption(f"{option} requires Linux or macOS, but this is Windows. Remove it, or use WSL or Docker.")
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from tests.docs.blocks import blocks_of
-from tests.portability.project import ROOT, TIMEOUT_SECONDS, Project, windows_only
+from tests.portability.project import ROOT, TIMEOUT_SECONDS, Project
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.long
@@ -119,8 +119,3 @@ def test_celery_bridge(rabbitmq_server: str, project: Project) -> None:
             assert bridge.stop() == 0
         finally:
             connection.default_channel.queue_delete(queue)
-
-
-@windows_only
-def test_celery_canary_is_rejected(project: Project) -> None:
-    assert "requires Linux or macOS" in project.run("try", "celery", "app", status=2)

@@ -143,7 +143,7 @@ def test_type_checkers_see_the_names_that_a_package_exports(package: ModuleType)
 
 def test_command_summaries_match_the_commands() -> None:
     root: Any = typer.main.get_command(app)
-    summaries = {name: None if item.hidden else item.help.split("\n\n")[0] for name, item in root.commands.items()}
+    summaries = {name: item.help.split("\n\n")[0] for name, item in root.commands.items()}
     assert summaries == {name: summary for name, (_, summary) in COMMANDS.items()}
 
 

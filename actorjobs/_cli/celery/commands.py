@@ -55,7 +55,7 @@ def bridge(
 
     configure_logs(logging.INFO, "text")
     runtime = load_app(app_name)
-    app = None if celery_app is None else load_celery_app(celery_app)[0]
+    app = None if celery_app is None else _load_celery_app(celery_app)[0]
     broker_url = url or (runtime.settings.broker_url if app is None else None)
     if broker_url == EMBEDDED:
         raise InvalidOption("No Celery broker specified. Pass --app myproj.celery:app or --url redis://host/0.")
@@ -79,7 +79,7 @@ def migrate(
 
     Anything that must be migrated manually is listed.
     """
-    app, name = load_celery_app(celery_app)
+    app, name = _load_celery_app(celery_app)
     from actorjobs.integrations.celery._migration import migrate as migrate_tasks
 
     module: dict[str, Any] = {} if to is None else {"module": _get_module_name(to)}
@@ -105,7 +105,7 @@ def _get_module_name(file: Path) -> str:
     return ".".join(path.relative_to(Path.cwd()).parts) if path.is_relative_to(Path.cwd()) else file.stem
 
 
-def load_celery_app(name: str) -> tuple[Any, str]:
+def _load_celery_app(name: str) -> tuple[Any, str]:
     """Load a Celery app as `celery -A` does, and return it with its import path."""
     require_celery()
     from actorjobs.integrations.celery._app_loader import find_application

@@ -71,7 +71,7 @@ class CeleryBridge:
         self._runtime = runtime
         self._names = queues
         self._app = app
-        take = partial(accept_message, runtime, accept=accepted_content(app))
+        take = partial(_accept_message, runtime, accept=accepted_content(app))
         self._queues = BridgeConsumer(connection_to(url, app), queues=queues, take=take, prefetch=prefetch)
 
     async def __aenter__(self) -> Self:
@@ -86,22 +86,18 @@ class CeleryBridge:
         await self._queues.close()
 
 
-async def accept_message(runtime: Runtime, message: Message, *, accept: Collection[str]) -> str:
-    """Create the runs for a message, at most once, and return its task's run ID."""
+async def _accept_message(runtime: Runtime, message: Message, *, accept: Collection[str]) -> None:
+    """Create the runs for a message, at most once."""
     headers = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
     delivery = message.delivery_info
     with within_trace_of(headers):
-        # A canary requeues messages routinely and its store is temporary, so it treats
-        # every delivery as new.
-        suffix = delivery["id"] if delivery["is_canary"] else ""
-        accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=suffix))
+        accepted = await _accept(runtime, *plan_message(runtime, message, accept))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first response was lost, or the application sent an
             # identical message.
             metadata: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
             if metadata.get("delivery") != delivery["id"]:
-                accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
-    return accepted.run_id
+                await _accept(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
 
 
 async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:

@@ -51,14 +51,12 @@ class Shop:
         self.url = url
         self.queue = f"shop-{uuid4().hex[:12]}"
         self._log = directory / "shop.log"
-        # A killed canary leaves its directory in TMPDIR.
         self.environment = os.environ | {
             "SHOP_BROKER": url,
             "SHOP_RESULTS": url if url.startswith("redis") else f"db+sqlite:///{directory}/results.db",
             "SHOP_QUEUE": self.queue,
             "SHOP_QUORUM": "yes" if is_quorum else "",
             "SHOP_LOG": str(self._log),
-            "TMPDIR": str(directory),
             "PYTHONPATH": os.pathsep.join((str(PROJECT), *sys.path[:1], os.environ.get("PYTHONPATH", ""))),
         }
         self.shared: list[str] = []
@@ -100,6 +98,17 @@ class Shop:
         options = ("--concurrency=2", "--without-gossip", "--without-mingle", "--loglevel=ERROR")
         return self.start("celery", "-A", "shop.celery:app", "worker", *options)
 
+    def start_migrated(self, store: str) -> None:
+        """Generate jobs from the tasks, and start a worker and a bridge for them."""
+        moved = self._log.with_name("moved.py")
+        assert (
+            self.start("actorjobs", "migrate", "celery", "shop.celery:app", f"--to={moved}").wait(TIMEOUT_SECONDS) == 0
+        )
+        self.environment["PYTHONPATH"] += f"{os.pathsep}{moved.parent}"
+        self.environment["ACTORJOBS_STORE_URL"] = store
+        self.start("actorjobs", "worker", "moved:runtime")
+        self.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", self.queue, "--url", self.url)
+
     def start_bridge(self, store: str, *options: str) -> Process:
         """Start `actorjobs bridge celery` with the jobs in `jobs.py`."""
         command = ("actorjobs", "bridge", "celery", "tests.integrations.celery.jobs:runtime", "-Q", self.queue)
@@ -110,10 +119,6 @@ class Shop:
     def log(self) -> list[str]:
         """The lines that the tasks have logged."""
         return self._log.read_text(encoding="utf-8").splitlines() if self._log.exists() else []
-
-    def allow(self, name: str) -> None:
-        """Unblock `wait_for_file(name)` in the application."""
-        Path(f"{self._log}.{name}").touch()
 
     async def count(self, queue: str) -> int | None:
         """Return the number of ready messages, or `None` if the queue does not exist."""

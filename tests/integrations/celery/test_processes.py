@@ -103,16 +103,11 @@ async def test_celery_worker_retry_continues_as_a_run(shop: Shop, sqlite_url: st
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("worker", ["celery", "actorjobs"])
-async def test_tasks_behave_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str, tmp_path: Path) -> None:
+async def test_tasks_behave_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str) -> None:
     if worker == "celery":
         shop.start_worker()
     else:
-        moved = str(tmp_path / "moved.py")
-        assert shop.start("actorjobs", "migrate", "celery", "shop.celery:app", "--to", moved).wait(TIMEOUT_SECONDS) == 0
-        shop.environment["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
-        shop.environment["ACTORJOBS_STORE_URL"] = sqlite_url
-        shop.start("actorjobs", "worker", "moved:runtime")
-        shop.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", shop.queue, "--url", shop.url)
+        shop.start_migrated(sqlite_url)
     await shop.produce("""
         from decimal import Decimal
         from uuid import UUID
@@ -185,14 +180,14 @@ async def test_untyped_call_keeps_its_queue_and_arguments(shop: Shop, sqlite_url
         assert [(run.queue, run.result) for run in await succeeded_runs()] == [(f"{shop.queue}.emails", "12")]
 
 
-async def test_thread_pool_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:
+async def test_thread_pool_has_no_time_limits(shop: Shop, sqlite_url: str) -> None:
     shop.environment["SHOP_SETTINGS"] = '{"worker_pool": "threads"}'
-    shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.dawdle", "--port=0")
+    shop.start_migrated(sqlite_url)
     await shop.produce("from shop.habits import dawdle; dawdle.delay(0.2)")
     await until(lambda: shop.log)
-    [store] = await asyncio.to_thread(lambda: [*tmp_path.glob("*/canary.db")])
-    async with aj.Runtime(store=f"sqlite:///{store}").client() as runtime:
-        [run] = (await wait_for_finished(runtime, 1)).values()
+    async with aj.Runtime(store=sqlite_url).client() as runtime:
+        [run] = await runtime.runs.list(job="shop.habits.dawdle")
+        run = await runtime.runs.wait(run.id, TIMEOUT_SECONDS)
     assert (run.state, run.timeout) == (aj.RunState.SUCCEEDED, None)
 
 

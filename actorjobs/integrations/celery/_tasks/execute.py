@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import signal
 import socket
 import threading
 from collections.abc import Generator, Iterable, Mapping
@@ -40,7 +39,7 @@ from actorjobs.integrations.celery._transport.message import (
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The checkpoint key for the arguments and request changes of a `self.retry()` call."""
-_retries = ContextVar[list[Any] | None]("celery_retries")
+_retries = ContextVar[list[Any]]("celery_retries")
 """The signatures that `self.retry()` would have published."""
 _prepare_lock = threading.Lock()
 """A lock for one-time setup, because `@cache` does not prevent concurrent calls."""
@@ -95,14 +94,10 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     max_length = task.app.amqp.argsrepr_maxsize
     request |= {"argsrepr": saferepr(tuple(args), max_length), "kwargsrepr": saferepr(kwargs, max_length)}
     retries: list[Any] = []
-    _retries.set(None if metadata.get("is_canary") else retries)  # A canary may stop before the retry is due.
+    _retries.set(retries)
     seconds = soft_limit(metadata) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
     with _prepare_lock:
         tracer = _get_tracer(task)
-    if metadata.get("is_canary"):
-        _ignore_sigterm()
-        # At this checkpoint, the canary acknowledges the message or cancels the run.
-        ctx.checkpoint_sync(has_begun=True)
     with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = tracer(task_id, list(args), kwargs, request)  # Celery also passes a list to hooks.
     if retries:  # Retry even if the task caught `Retry`.
@@ -207,18 +202,6 @@ def _time_limit(seconds: float | None) -> Generator[None]:
             is_finished = True
             ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, None)  # Clear the exception if it is still pending.
         timer.cancel()
-
-
-@cache
-def _ignore_sigterm() -> None:
-    """Ignore SIGTERM, so that a canary's child process can finish its task.
-
-    systemd and `pkill` signal the child processes as well as the canary.
-    """
-    if threading.current_thread() is threading.main_thread():
-        # Use a no-op handler, because subprocesses would inherit `SIG_IGN`.
-        previous = signal.signal(signal.SIGTERM, lambda _number, _frame: None)
-        platform.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, previous))
 
 
 @cache

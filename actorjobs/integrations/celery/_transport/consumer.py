@@ -11,7 +11,6 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeAlias
@@ -35,8 +34,6 @@ RETRY_SECONDS: Final = 1.0
 CLOSE_SECONDS: Final = 10.0
 IDLE_SECONDS: Final = 0.5
 POLL_SECONDS: Final = 0.05
-REQUEUE_DELAY_SECONDS: Final = 0.2
-"""The delay before a canary requeues a redelivery that no other consumer has taken."""
 BUSY_SECONDS: Final = 0.01
 """The receive timeout while messages are in flight and will need acknowledging."""
 HEARTBEAT_SECONDS: Final = 20
@@ -44,8 +41,8 @@ HEARTBEAT_SECONDS: Final = 20
 Message: TypeAlias = Any
 """A kombu message, typed as `Any` because kombu's annotations are incomplete.
 
-The consumer adds `id` (unique per delivery), `queue`, `broker` (the transport type) and
-`is_canary` to its `delivery_info`. A compressed body stays compressed.
+The consumer adds `id` (unique per delivery), `queue` and `broker` (the transport type)
+to its `delivery_info`. A compressed body stays compressed.
 """
 Take = Callable[[Message], Awaitable[object]]
 """A message handler. If it raises a non-transient error, the message is rejected."""
@@ -56,10 +53,6 @@ TRANSIENT_ERRORS: Final = (StoreUnavailable, NoRuntime)
 _ACCESS_ERRORS: Final = (AccessRefused, NotAllowed)
 
 
-class SkipMessage(Exception):
-    """Raised by a canary's handler to requeue the message for another consumer."""
-
-
 class BridgeConsumer:
     """A consumer that passes messages to `take`, up to `prefetch` at a time per queue.
 
@@ -68,28 +61,12 @@ class BridgeConsumer:
     must be idempotent.
     """
 
-    def __init__(
-        self,
-        connection: Any,
-        *,
-        queues: Sequence[str],
-        take: Take,
-        prefetch: int,
-        is_canary: bool = False,
-        priority: int = 0,
-    ) -> None:
-        """Configure the consumer without connecting.
-
-        A canary requeues rejected messages instead of moving them to a separate queue.
-        `priority` is the usual message priority. On Redis, messages with other
-        priorities are found by polling.
-        """
+    def __init__(self, connection: Connection, *, queues: Sequence[str], take: Take, prefetch: int) -> None:
+        """Configure the consumer without connecting."""
         self._connection = with_publisher_confirms(connection)
         self._queues = queues
         self._take = take
         self._prefetch = prefetch
-        self._is_canary = is_canary
-        self._priority = priority
         self._id = uuid4().hex
         self._commands = SimpleQueue[Callable[[Any], None]]()
         """Callbacks for the connection thread, which passes them the connection."""
@@ -134,35 +111,10 @@ class BridgeConsumer:
         self._is_closing.set()
         await asyncio.to_thread(self._thread.join, CLOSE_SECONDS)
 
-    async def acknowledge(self, message: Message) -> bool:
-        """Acknowledge a message early, from inside `take`.
-
-        Return `False` if its connection was already lost, in which case the message is
-        redelivered. If the connection drops during the call, the message may be
-        redelivered even though the result is `True`.
-        """
-        done = Future[bool]()
-
-        def acknowledge_in_thread(connection: Any) -> None:
-            can_acknowledge = _can_acknowledge(message, connection)
-            try:
-                if can_acknowledge:
-                    message.ack()
-                    # RabbitMQ does not reply to an ack, so force a round trip.
-                    message.channel.basic_qos(0, self._prefetch, False)
-            finally:
-                done.set_result(can_acknowledge or message.acknowledged)
-
-        done.set_running_or_notify_cancel()  # The thread sets the result even if the caller is canceled.
-        self._commands.put(acknowledge_in_thread)
-        return await asyncio.wrap_future(done)
-
     # These methods run on the event loop.
 
     def _receive(self, name: str, message: Message) -> None:
         if not self._is_accepting:
-            if self._is_canary:  # In-flight tasks may take hours, so requeue the message now.
-                self._commands.put(lambda connection: self._settle(connection, message, name, SkipMessage()))
             return
         task = start_task(self._handle(name, message))
         self._in_flight.add(task)
@@ -185,8 +137,6 @@ class BridgeConsumer:
             except Exception as error:
                 rejection = error
                 break
-        if rejection is not None and self._is_canary and message.delivery_info.get("redelivered"):
-            await asyncio.sleep(REQUEUE_DELAY_SECONDS)
         self._store_log.clear()
         self._commands.put(lambda connection: self._settle(connection, message, name, rejection))
 
@@ -234,17 +184,12 @@ class BridgeConsumer:
                     if name not in consumers and (consumer := self._start_consumer(connection, name)) is not None:
                         consumers[name] = consumer
                 connection.heartbeat_check()
-                # A canary skips this: if it were killed while holding kombu's lock, it
-                # would block Celery's workers.
-                if is_redis and not self._is_canary:
+                if is_redis:
                     connection.default_channel.qos.restore_visible(num=None, interval=1)
             seconds = BUSY_SECONDS if self._in_flight else IDLE_SECONDS
             if is_redis:
-                # Redis serves the client that has been blocked longest, so a canary
-                # must not restart its wait too often.
-                seconds = seconds if self._is_canary else min(seconds, POLL_SECONDS)
                 channels = {name: consumer.channel for name, consumer in consumers.items()}
-                redis_lists.receive(channels, seconds, self._priority, self._id, is_canary=self._is_canary)
+                redis_lists.receive(channels, min(seconds, POLL_SECONDS), self._id)
             else:
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=seconds)
@@ -259,14 +204,12 @@ class BridgeConsumer:
         """Start consuming a queue, or return `None` if the queue does not exist yet."""
         channel = disable_decompression(connection.channel())
         try:
-            if not self._is_canary:
-                # Declare this queue first. Without it, a rejected message would be
-                # redelivered forever.
-                _declare_rejected_queue(channel, name)
+            # Declare this queue first. Without it, a rejected message would be redelivered forever.
+            _declare_rejected_queue(channel, name)
             queue = Queue(name, channel=channel, no_declare=True)
 
             def on_message(message: Message) -> None:
-                delivery = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_canary": self._is_canary}
+                delivery = {"id": uuid4().hex, "broker": connection.transport.driver_type}
                 message.delivery_info = {**message.delivery_info, **delivery, "queue": name}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 
@@ -287,9 +230,6 @@ class BridgeConsumer:
 
     def _settle(self, connection: Any, message: Message, name: str, rejection: Exception | None) -> None:
         if not _can_acknowledge(message, connection):
-            return
-        if rejection is not None and self._is_canary:
-            message.requeue()
             return
         if rejection is not None:
             reason = f"{type(rejection).__name__}: {rejection}"

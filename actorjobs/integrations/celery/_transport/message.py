@@ -235,7 +235,7 @@ def _extract_metadata(message: Message) -> Any:
     headers = message.headers
     metadata = {name: headers.get(name) for name in ("id", "retries", *REQUEST_HEADERS)}
     delivery = message.delivery_info
-    metadata |= {"delivery": delivery["id"], "is_canary": delivery["is_canary"]}
+    metadata["delivery"] = delivery["id"]
     metadata["route"] = {name: delivery.get(name) for name in ("exchange", "routing_key")}
     metadata["route"]["priority"] = message.properties.get("priority")
     # RabbitMQ adds `x-death` and similar headers to delayed messages.

@@ -21,14 +21,6 @@ logger = logging.getLogger("actorjobs.broker")
 PUBLISHED_AS: Final = "actorjobs_published_as"
 """The property that preserves the producer's delivery tag, which is unique."""
 UNREADABLE: Final = ".unreadable"
-ARRIVED: Final = ".actorjobs-arrived"
-"""The suffix of the list in which a canary stages an incoming message.
-
-A script cannot block, so it runs after a blocking `BLMOVE`. That command normally puts
-the message back in its queue, where a waiting Celery worker would take it first. A
-canary moves it to this list instead. If the canary is killed at that point, the next
-bridge picks the message up.
-"""
 
 _TAKE: Final = """
 local most, prefix, now, queue, taken = tonumber(ARGV[1]), ARGV[2], ARGV[3], ARGV[4], {}
@@ -52,7 +44,7 @@ def return_messages(channel: Any, owner: str) -> None:
             channel.qos.restore_by_tag(tag.decode())
 
 
-def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: str, *, is_canary: bool = False) -> None:
+def receive(channels: Mapping[str, Any], seconds: float, owner: str) -> None:
     """Deliver available messages to the consumer of each queue's channel.
 
     If there are none, wait up to `seconds` for a message with `priority` in the first
@@ -62,19 +54,17 @@ def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: s
     if not free:
         time.sleep(seconds)
     elif not sum(_receive(*queue, owner) for queue in free):
-        _receive(*free[0], owner, seconds=seconds, priority=priority, is_canary=is_canary)
+        _receive(*free[0], owner, seconds=seconds)
 
 
-def _receive(
-    name: str, channel: Any, owner: str, *, seconds: float = 0.0, priority: int = 0, is_canary: bool = False
-) -> int:
-    lists = [name + ARRIVED, *(channel._q_for_pri(name, step) for step in channel.priority_steps)]
+def _receive(name: str, channel: Any, owner: str, *, seconds: float = 0.0) -> int:
+    lists = [channel._q_for_pri(name, step) for step in channel.priority_steps]
     prefix: str = channel.global_keyprefix or ""
     keys = [prefix + key for key in (channel.unacked_key, channel.unacked_index_key, *lists)]
     with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
         if seconds:
-            source = prefix + channel._q_for_pri(name, priority)
-            pipe.blmove(source, prefix + lists[0] if is_canary else source, seconds, "RIGHT", "RIGHT")
+            source = prefix + channel._q_for_pri(name, 0)
+            pipe.blmove(source, source, seconds, "RIGHT", "RIGHT")
         limit = channel.qos.can_consume_max_estimate()
         pipe.eval(_TAKE, len(keys), *keys, limit, owner + uuid4().hex, time.time(), dumps(name))
         taken: Sequence[tuple[bytes, bytes]] = pipe.execute()[-1]
