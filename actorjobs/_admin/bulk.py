@@ -18,6 +18,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.search.terms import parse_search_terms
+from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied, ValueRejected
 
@@ -275,10 +276,10 @@ class Bulk:
 
         ordered = await self._list_ordered(plan) if plan.run_ids is None else plan.run_ids
         size = _group_size(plan, 0)
-        for start in range(0, len(ordered), size):
+        for number, ids in enumerate(batched(ordered, size), start=1):
             group_started = self._clock.monotonic()
-            await process(list(await self._fetch(plan, ordered[start : start + size])), plan.apply_in_order or apply)
-            if start + size < len(ordered):
+            await process(list(await self._fetch(plan, ids)), plan.apply_in_order or apply)
+            if number * size < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
         processed = set(ordered)
         cursor = None
@@ -303,9 +304,9 @@ class Bulk:
             run_ids = tally.to_revisit
             tally.to_revisit = []
             started = self._clock.monotonic()
-            for start in range(0, len(run_ids), size):
+            for page in batched(run_ids, size):
                 group_started = self._clock.monotonic()
-                group = list(await self._fetch(plan, run_ids[start : start + size]))
+                group = list(await self._fetch(plan, page))
                 tally.skipped -= len(group)
                 await self._process_group(action, plan, apply, group, tally)
                 await self._throttle(plan, tally.done - done, started, group_started)

@@ -10,6 +10,7 @@ from actorjobs._admin.audit import AuditWriter, describe_criteria
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._store import Store
+from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 200
 MAX_CONCURRENT_LOADS = 10
@@ -30,10 +31,8 @@ async def export_runs(services: Services, audit: AuditWriter, where: RunFilter) 
     while True:
         page = await store.runs.list(where, limit=BATCH_SIZE, cursor=cursor, oldest_first=True)
         readable = [run for run in page if await guard.may_read(run)]
-        for start in range(0, len(readable), MAX_CONCURRENT_LOADS):
-            for record in await asyncio.gather(
-                *(load_run_details(store, run) for run in readable[start : start + MAX_CONCURRENT_LOADS])
-            ):
+        for group in batched(readable, MAX_CONCURRENT_LOADS):
+            for record in await asyncio.gather(*(load_run_details(store, run) for run in group)):
                 yield record
         cursor = page.cursor
         if cursor is None:

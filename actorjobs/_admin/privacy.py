@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Final
@@ -21,6 +21,7 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import PAGE_SIZE, DataLocation, Kind, Search
+from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_number
 from actorjobs._worker.results import Results
 from actorjobs.errors import ContextMissing, InvalidOption, RunNotFound
@@ -211,7 +212,7 @@ class Privacy:
                 break
             search = await self._search(subject, tenant, "delete", subject_runs=search.subject_runs)
             locations = search.locations | locations
-        for page in _paginate([location for location in locations.values() if location.kind == "audit entry"]):
+        for page in batched([location for location in locations.values() if location.kind == "audit entry"], PAGE_SIZE):
             errors.append(await self._store.privacy.erase_in_audit_log(page))
         errors.append(await self._store.privacy.wipe(erased=bool(locations)))
         unique_errors = list(dict.fromkeys(filter(None, errors)))
@@ -232,7 +233,7 @@ class Privacy:
         # A job that performs the erasure must not cancel itself.
         with suppress(ContextMissing):
             search.locations.pop(("run", current_context().run_id), None)
-        for page in _paginate(_select(search, "run")) if self._guard.is_enabled else ():
+        for page in batched(_select(search, "run"), PAGE_SIZE) if self._guard.is_enabled else ():
             for run in await self._fetch_runs(page):
                 for required in actions:
                     await self._guard.run(required, run)
@@ -253,13 +254,13 @@ class Privacy:
             The IDs of the canceled runs.
         """
         # Erase these records first, because they pass their data on to runs.
-        for page in _paginate(_select(search, "schedule", "batch", "message")):
+        for page in batched(_select(search, "schedule", "batch", "message"), PAGE_SIZE):
             await self._store.privacy.erase(search, page)
         # A run may be discoverable only through its source run, so delete the source
         # last and keep it for as long as the derived run exists.
         running: list[str] = []
         kept: set[str | None] = set()
-        for page in _paginate(_select(search, "run")[::-1]):
+        for page in batched(_select(search, "run")[::-1], PAGE_SIZE):
             runs = await self._fetch_runs(page)
             busy = {run.id for run in runs if run.state is RunState.RUNNING and run.corruption is None}
             for location in page:
@@ -268,7 +269,7 @@ class Privacy:
             running += await self._delete([run for run in runs if run.id not in kept])
             running += await self._cancel([run.id for run in runs if run.id in kept and run.state not in TERMINAL])
         # Erase these records last, because they may be keeping runs from starting.
-        for page in _paginate(_select(search, "limit key", "limit setting", "queue", "operation")):
+        for page in batched(_select(search, "limit key", "limit setting", "queue", "operation"), PAGE_SIZE):
             await self._store.privacy.erase(search, page)
         return running
 
@@ -319,7 +320,3 @@ def _can_spread(location: DataLocation) -> bool:
 
 def _select(search: Search, *kinds: Kind) -> list[DataLocation]:
     return [location for location in search.locations.values() if location.kind in kinds]
-
-
-def _paginate(locations: Sequence[DataLocation]) -> Iterator[Sequence[DataLocation]]:
-    return (locations[start : start + PAGE_SIZE] for start in range(0, len(locations), PAGE_SIZE))

@@ -73,6 +73,7 @@ from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._support.clock import seconds
+from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs._worker.dependencies import DependencyResolver
@@ -452,7 +453,7 @@ class Runs:
         before = await self._store.runs.get(run_id)
         await self._guard.run("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
-        groups = [descendants[start : start + MAX_PAGE_SIZE] for start in range(0, len(descendants), MAX_PAGE_SIZE)]
+        groups = list(batched(descendants, MAX_PAGE_SIZE))
         for group in groups if self._guard.is_enabled else ():
             for child in await self._store.runs.get_each(group):
                 if isinstance(child, Run):
@@ -668,10 +669,8 @@ class Runs:
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             results: list[ItemResult] = []
-            for start in range(0, len(group), MAX_CONCURRENT_REPLAYS):
-                results += await asyncio.gather(
-                    *(replay_one(run) for run in group[start : start + MAX_CONCURRENT_REPLAYS])
-                )
+            for page in batched(group, MAX_CONCURRENT_REPLAYS):
+                results += await asyncio.gather(*(replay_one(run) for run in page))
             return results
 
         async def apply_in_order(group: Sequence[Run]) -> Sequence[ItemResult]:

@@ -37,6 +37,7 @@ from actorjobs._store.sql.rows import (
     sanitize_row,
 )
 from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
 
 HOLD_INTERVAL: Final = timedelta(seconds=1)
@@ -134,8 +135,8 @@ class ScheduleStore(Repository):
         if redeclare:
             outdated = await self._context.database.read(partial(self._names_with_other_digest, declaration.digest))
             declared = [schedule for schedule in declared if schedule.name in outdated]
-        for start in range(0, len(declared), PUT_BATCH_SIZE):
-            chunk = {schedule.name: schedule for schedule in declared[start : start + PUT_BATCH_SIZE]}
+        for group in batched(declared, PUT_BATCH_SIZE):
+            chunk = {schedule.name: schedule for schedule in group}
             dropped |= await self._context.database.write(partial(self._put, chunk, declaration.digest))
         return dropped
 

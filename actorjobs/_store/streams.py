@@ -23,6 +23,7 @@ from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, ResultInvalid
 
 RUNS_PER_QUERY = 50
@@ -127,8 +128,8 @@ class StreamStore(Repository):
                 behind[run_id] = min(after, behind.get(run_id, after))
         ranges = [(streams.c.run_id == run_id) & (streams.c.last_id > after) for run_id, after in behind.items()]
         loaded = defaultdict[str, list[tuple[int, Segment | Exception]]](list)
-        for start in range(0, len(ranges), RUNS_PER_QUERY):
-            query = _ROWS.where(or_(*ranges[start : start + RUNS_PER_QUERY])).limit(ROWS_PER_QUERY)
+        for group in batched(ranges, RUNS_PER_QUERY):
+            query = _ROWS.where(or_(*group)).limit(ROWS_PER_QUERY)
             for row in self._context.fetch_all(connection, query):
                 loaded[row["run_id"]].append((row["last_id"], read_segment(row)))
 

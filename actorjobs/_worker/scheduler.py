@@ -14,6 +14,7 @@ from actorjobs._engine.services import Services
 from actorjobs._model.run import Envelope, Observation, RunState
 from actorjobs._store.reports import TickResult
 from actorjobs._store.schedules import Declaration
+from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs._worker.metrics import RuntimeMetrics
@@ -74,9 +75,9 @@ class Scheduler:
             name for name, is_declared in due.names.items() if not is_declared or name in self._declaration.schedules
         ]
         made_progress = False
-        for start in range(0, min(len(names), MAX_SCHEDULES_PER_POLL), TICK_BATCH_SIZE):
+        for group in batched(names[:MAX_SCHEDULES_PER_POLL], TICK_BATCH_SIZE):
             started_at = time.perf_counter()
-            for result in await self._store.schedules.tick(names[start : start + TICK_BATCH_SIZE]):
+            for result in await self._store.schedules.tick(group):
                 made_progress |= bool(result.runs or result.missed)
                 self._publish(result, time.perf_counter() - started_at)
         return made_progress or due.next_due

@@ -15,6 +15,7 @@ from actorjobs._admin.runs import MAX_PAGE_SIZE, Runs, dispatch_replay
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime.runtime import get_session, get_store
+from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 from actorjobs.web._auth.permissions import Permission, User, require
 from actorjobs.web._request import RequestContext
@@ -137,8 +138,8 @@ async def _check_descendants(ctx: RequestContext, run: Run) -> None:
         return
     runs = get_store(ctx.runtime).runs
     ids = await runs.list_unfinished_descendants(run.id)
-    for start in range(0, len(ids), MAX_PAGE_SIZE):
-        group = await runs.get_each(ids[start : start + MAX_PAGE_SIZE])
+    for page in batched(ids, MAX_PAGE_SIZE):
+        group = await runs.get_each(page)
         if any(isinstance(child, Run) and not scope.contains(child) for child in group):
             raise scope.denied_error()
 

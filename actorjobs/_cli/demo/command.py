@@ -32,6 +32,7 @@ from actorjobs._cli.manage.runs import print_run
 from actorjobs._cli.output import STYLES, cell, console, print_line, print_table
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED, Settings, load_settings
 from actorjobs.errors import InvalidOption
@@ -186,8 +187,8 @@ async def dispatch_and_wait(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope
     """Dispatch the signups and show live state counts until all runs have finished."""
     started_at = time.monotonic()
     handles: list[aj.RunHandle[object]] = []
-    for start in range(0, len(envelopes), CHUNK_SIZE):
-        handles += await runtime.dispatch_many(envelopes[start : start + CHUNK_SIZE])
+    for group in batched(envelopes, CHUNK_SIZE):
+        handles += await runtime.dispatch_many(group)
     printed = 0
     with Live(refresh_per_second=8, transient=True) as live:
         while True:

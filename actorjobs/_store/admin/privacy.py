@@ -43,6 +43,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.streams import read_segment
+from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError
 
 PAGE_SIZE = 200
@@ -270,8 +271,8 @@ class PrivacyStore(Repository):
                     row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
                 )
         streamed = [row["id"] for row in rows if row.get("has_stream")]
-        for start in range(0, len(streamed), STREAMS_PER_QUERY):
-            query = select(streams).where(among(streams.c.run_id, streamed[start : start + STREAMS_PER_QUERY]))
+        for page in batched(streamed, STREAMS_PER_QUERY):
+            query = select(streams).where(among(streams.c.run_id, page))
             segments = self._context.fetch_all(connection, query.order_by(*streams.primary_key))
             for owner_id, group in groupby(segments, itemgetter("run_id")):
                 related_texts[owner_id] += [("streams.value", text) for text in self._read_stream(group)]
@@ -315,7 +316,7 @@ class PrivacyStore(Repository):
             ids = [_parse_id(location) for location in locations if location.kind == kind]
             deleted: list[Row] = []
             changes: list[Change] = []
-            pages = (ids[start : start + PAGE_SIZE] for start in range(0, len(ids), PAGE_SIZE))
+            pages = batched(ids, PAGE_SIZE)
             for row, texts in (
                 item for page in pages for item in self._read(connection, kind, key.in_(page), lock=True)
             ):

@@ -42,6 +42,7 @@ from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE
 from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,
@@ -71,6 +72,7 @@ from actorjobs._store.sql.rows import (
 )
 from actorjobs._store.streams import rewind_stream
 from actorjobs._store.versions.keys import is_repeated
+from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
 COUNT_PAGE_SIZE = 1000
@@ -153,9 +155,8 @@ class RunStore(Repository):
 
         The read bypasses the request limiter, so the number of callers must be bounded.
         """
-        ids = list(run_ids)
         namespace = self._context.namespace
-        chunks = [{"namespace": namespace, "ids": ids[start : start + 5000]} for start in range(0, len(ids), 5000)]
+        chunks = [{"namespace": namespace, "ids": ids} for ids in batched(list(run_ids), MAX_LIST_SIZE)]
         rows = await self._context.database.read(
             lambda connection: [row for chunk in chunks for row in connection.execute(_STATES, chunk).all()]
         )
@@ -264,8 +265,8 @@ class RunStore(Repository):
             row["id"]: row_to_summary(row) for query in queries for row in connection.execute(query).mappings()
         }
         remaining = [run_id for run_id in run_ids if run_id not in summaries]
-        for start in range(0, len(remaining), ID_BATCH_SIZE):
-            query = base.where(runs.c.id.in_(remaining[start : start + ID_BATCH_SIZE]))
+        for page in batched(remaining, ID_BATCH_SIZE):
+            query = base.where(runs.c.id.in_(page))
             summaries |= {row["id"]: row_to_summary(row) for row in connection.execute(query).mappings()}
         return list(summaries.values())
 

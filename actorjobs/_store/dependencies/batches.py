@@ -69,6 +69,7 @@ from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
 from actorjobs._store.sql.rows import Row, parse_envelope, read_json_column, row_to_envelope, sanitize_row
+from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 
 CALLBACKS = ("then", "catch", "finally")
@@ -230,13 +231,12 @@ class BatchStore(Repository):
         """
         shared = connection.execute(_shared_runs(self._context, tenant).order_by(runs.c.id).with_for_update()).all()
         _add_deleted(connection, "deleted_failed", [row.batch for row in shared])
-        for start in range(0, len(shared), BATCH_SIZE):
-            run_ids = [row.id for row in shared[start : start + BATCH_SIZE]]
+        for page in batched(shared, BATCH_SIZE):
+            run_ids = [row.id for row in page]
             connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(batch=None))
         query = select(batches.c.id).where(batches.c.namespace == self._context.namespace, batches.c.tenant == tenant)
         ids = connection.execute(query.with_for_update()).scalars().all()
-        for start in range(0, len(ids), BATCH_SIZE):
-            chunk = ids[start : start + BATCH_SIZE]
+        for chunk in batched(ids, BATCH_SIZE):
             batch_values = [value for batch_id in chunk for value in (batch_id, *callback_batch_ids(batch_id))]
             connection.execute(update(runs).where(runs.c.batch.in_(batch_values)).values(batch=None))
             connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(chunk)))

@@ -6,7 +6,7 @@ A run can depend on runs and batches. A batch depends on its runs and its child 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from sqlalchemy import (
@@ -49,6 +49,7 @@ from actorjobs._store.schema.tables import (
     waits,
 )
 from actorjobs._store.sql.rows import Row, sanitize_row
+from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 500
 """The maximum number of IDs per query."""
@@ -224,7 +225,7 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
     while frontier:
         seen |= frontier
         next_frontier: set[str] = set()
-        for chunk in _chunks(frontier):
+        for chunk in batched(sorted(frontier), BATCH_SIZE):
             for row in connection.execute(_WAITING_UPSTREAM, {"ids": chunk}):
                 dependents[row.depends_on_id].append(row.dependent_id)
                 if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
@@ -249,7 +250,7 @@ def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[
     while frontier:
         seen |= frontier
         next_frontier: set[str] = set()
-        for chunk in _chunks(frontier):
+        for chunk in batched(sorted(frontier), BATCH_SIZE):
             rows: Any = connection.execute(_DEPENDENTS, {"ids": chunk})
             for _, dependent_id, depth, run_id, batch in rows:
                 if run_id is None:
@@ -269,7 +270,11 @@ class Upstream:
         self._edges: dict[str, set[str]] = {}
         frontier = set(ids)
         while frontier:
-            edges = [edge for chunk in _chunks(frontier) for edge in connection.execute(_UPSTREAM, {"ids": chunk})]
+            edges = [
+                edge
+                for chunk in batched(sorted(frontier), BATCH_SIZE)
+                for edge in connection.execute(_UPSTREAM, {"ids": chunk})
+            ]
             frontier.update(edge.depends_on_id for edge in edges if edge.depth < MAX_DEPTH)
             self._edges |= {source: set() for source in frontier}
             for edge in edges:
@@ -298,12 +303,6 @@ class Upstream:
 
     def _step(self, ids: Iterable[str]) -> set[str]:
         return {target for source in ids for target in self._edges.get(source, ())}
-
-
-def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:
-    ordered = sorted(ids)
-    for start in range(0, len(ordered), BATCH_SIZE):
-        yield ordered[start : start + BATCH_SIZE]
 
 
 # Compensations in a run's ancestors and descendants

@@ -42,7 +42,7 @@ from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows, update_runs
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -58,6 +58,7 @@ from actorjobs._store.sql.cipher import COLUMNS
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, LeaseLost
 
 KEY_RETENTION = timedelta(days=7)
@@ -166,9 +167,8 @@ class JournalStore(Repository):
                 awaited.add(entry.other_run)
             entries[run_id].append(entry)
         results: dict[str | None, str] = {}
-        ids = sorted(awaited)
-        for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-            for run_id, _, result in read_fresh(connection, _RESULTS, ids[start : start + 5000], _has_succeeded):
+        for page in batched(sorted(awaited), MAX_LIST_SIZE):
+            for run_id, _, result in read_fresh(connection, _RESULTS, page, _has_succeeded):
                 results[run_id] = (result if cipher.keys is None else cipher.decrypt(run_id, result)) or "null"
         for own in entries.values() if results else ():
             own[:] = [entry._replace(result=results.get(entry.other_run, entry.result)) for entry in own]

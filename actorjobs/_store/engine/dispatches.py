@@ -22,6 +22,7 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import Atomic, LockTimeout
 from actorjobs._store.sql.new_rows import LARGE_INSERT_SIZE, NewRows, NewRun, envelopes_to_rows
 from actorjobs._store.user_transactions import FastPath, UserTransactions
+from actorjobs._support.sequences import batched
 from actorjobs.errors import InvalidOption, StorePermissionDenied, StoreUnavailable
 
 RETRY_LOCK_TIMEOUT = 0.1
@@ -170,8 +171,8 @@ class Dispatches:
         if len(envelopes) > max_size and not self._admission.is_needed(shared_views(envelopes)):
             results: list[Accepted] = []
             try:
-                for start in range(0, len(envelopes), max_size):
-                    results += await self.insert_all(envelopes[start : start + max_size])
+                for group in batched(envelopes, max_size):
+                    results += await self.insert_all(group)
             except StoreUnavailable as error:
                 error.may_have_committed |= bool(results)
                 raise

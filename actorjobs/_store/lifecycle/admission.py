@@ -38,13 +38,14 @@ from actorjobs._store.lifecycle.uniqueness import (
     replace,
     supersede,
 )
-from actorjobs._store.schema.bulk import lock_rows, update_runs
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, lock_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.versions.keys import fetch_holders, find_held_under_aliases, is_repeated, prepare_keys
 from actorjobs._store.versions.step_keys import StepKeys, has_content_key
+from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
 
 KEY_LOCK_TIMEOUT = 5.0
@@ -295,8 +296,8 @@ class Admission:
         ids = [result.run_id for result in results if isinstance(result, Accepted) and not result.existing]
         now = self._context.now(connection)
         align = update(runs).where(runs.c.available_at == runs.c.inserted_at).values(inserted_at=now, available_at=now)
-        for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters.
-            connection.execute(align.where(among(runs.c.id, ids[start : start + 5000])))
+        for page in batched(ids, MAX_LIST_SIZE):
+            connection.execute(align.where(among(runs.c.id, page)))
 
     def _resolve_ids(self, connection: Connection, new: Mapping[int, NewRun], *, latest: bool) -> Outcomes:
         """Resolve to the runs with the same IDs, if they were dispatched before."""

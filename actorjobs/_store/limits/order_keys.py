@@ -19,6 +19,7 @@ from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.sql.dialect import NewKeys
 from actorjobs._store.sql.syntax import statement
+from actorjobs._support.sequences import batched
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 BATCH_SIZE: Final = 2000
@@ -85,8 +86,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         """
         database = self._context.database
         run_ids = await database.read(self._find_outdated)
-        for start in range(0, len(run_ids), BATCH_SIZE):
-            batch = run_ids[start : start + BATCH_SIZE]
+        for batch in batched(run_ids, BATCH_SIZE):
             await database.write(partial(self._assign, run_ids=batch, lock=self._context.dialect.syntax.locks))
         self.needs_backfill = False
 

@@ -18,6 +18,7 @@ from actorjobs._store.schema.columns import among, force_index, to_micros
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, limit_keys, queues, runs
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import statement
+from actorjobs._support.sequences import batched
 
 MAX_KEYS_PER_QUERY = 1000
 
@@ -96,8 +97,6 @@ class DepthStore(Repository):
         query = select(limit_keys.c.name, limit_keys.c.state).where(limit_keys.c.namespace == self._context.namespace)
         return {
             row[0]: row[1]
-            for start in range(0, len(keys), MAX_KEYS_PER_QUERY)
-            for row in connection.execute(
-                query.where(among(limit_keys.c.name, keys[start : start + MAX_KEYS_PER_QUERY]))
-            )
+            for page in batched(keys, MAX_KEYS_PER_QUERY)
+            for row in connection.execute(query.where(among(limit_keys.c.name, page)))
         }

@@ -12,6 +12,7 @@ from sqlalchemy import Column, ColumnElement, Connection, Insert, Table
 
 from actorjobs._store.schema.columns import ADAPTERS, Values, among, force_index
 from actorjobs._store.schema.tables import runs
+from actorjobs._support.sequences import batched
 
 MAX_LIST_SIZE = 5000
 """The maximum number of values in a list, because SQLite limits the number of parameters."""
@@ -22,8 +23,7 @@ Change: TypeAlias = tuple[Values, Values]
 
 def fetch_among(connection: Connection, query: Any, column: ColumnElement[Any], values: Iterable[str]) -> list[Values]:
     """Return the rows of a query whose `column` has one of these values."""
-    ordered = sorted(set(values))
-    pages = (ordered[start : start + MAX_LIST_SIZE] for start in range(0, len(ordered), MAX_LIST_SIZE))
+    pages = batched(sorted(set(values)), MAX_LIST_SIZE)
     return [row for page in pages for row in connection.execute(query.where(among(column, page))).mappings()]
 
 
@@ -60,8 +60,8 @@ def delete_rows(connection: Connection, table: Table, matches: Iterable[Values])
 
 def delete_among(connection: Connection, column: Column[str], values: Sequence[str]) -> None:
     """Delete the rows whose `column`, which must start an index, has one of these values."""
-    for start in range(0, len(values), MAX_LIST_SIZE):
-        ADAPTERS[connection.dialect.name].delete_among(connection, column, values[start : start + MAX_LIST_SIZE])
+    for page in batched(values, MAX_LIST_SIZE):
+        ADAPTERS[connection.dialect.name].delete_among(connection, column, page)
 
 
 def _write_rows(connection: Connection, table: Table, changes: Iterable[Change]) -> None:

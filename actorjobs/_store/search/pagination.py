@@ -37,6 +37,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import build_condition
+from actorjobs._support.sequences import batched
 from actorjobs.errors import InvalidOption, ValueRejected
 
 FIRST_WINDOW = 10_000
@@ -341,8 +342,8 @@ class Scan:
 
         def work(connection: Connection) -> list[T]:
             results: list[T] = []
-            for start in range(0, len(ids), ID_BATCH_SIZE):
-                in_chunk = runs.c.id.in_(ids[start : start + ID_BATCH_SIZE])
+            for page in batched(ids, ID_BATCH_SIZE):
+                in_chunk = runs.c.id.in_(page)
                 results += read(connection, remaining - len(results), in_chunk)
                 if len(results) >= remaining:
                     break

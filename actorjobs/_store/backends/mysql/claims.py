@@ -20,6 +20,7 @@ from actorjobs._store.schema.columns import to_bytes
 from actorjobs._store.sql.rows import CLAIM_COLUMNS, waiting_row_to_claim
 from actorjobs._store.sql.scan_cursor import ScanCursor
 from actorjobs._store.sql.syntax import union_all
+from actorjobs._support.sequences import batched
 
 T = TypeVar("T")
 
@@ -52,11 +53,11 @@ def claim_due(
 ) -> list[ClaimResult]:
     """Claim runs at the naive time `now`, or else at the server's time."""
     results: list[ClaimResult] = []
-    for start in range(0, len(requests), MAX_UNION_SIZE):
-        group = requests[start : start + MAX_UNION_SIZE]
+    for group in batched(requests, MAX_UNION_SIZE):
         searches = [_search(namespace, request, cursor, owner, now, len(group)) for request, cursor in group]
-        results += _run_together(connection, searches)
-        claims = [claim for result in results[start:] for claim in result.claims]
+        found = _run_together(connection, searches)
+        results += found
+        claims = [claim for result in found for claim in result.claims]
         if claims:  # The searches of a group read the time in the same statement.
             values = (to_naive(claims[0].claimed_at), owner, *(to_bytes(claim.run_id) for claim in claims))
             connection.exec_driver_sql(_Query(sql.CLAIM, values, len(claims)).text, values)

@@ -25,6 +25,7 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.rows import Row, max_bytes, pack_row, split_by_size
+from actorjobs._support.sequences import batched
 
 DUPLICATE_ENTRY = 1062
 MAX_RANGES = 900
@@ -166,10 +167,9 @@ def select_keys(
     connection: Connection, namespace: str, column: KeyColumn, ranges: Iterable[KeyRange], lock: str
 ) -> dict[_Key, str]:
     """Return the stored keys in these ranges with their runs' IDs, reading only the index."""
-    ordered = sorted(ranges)
     holders: dict[_Key, str] = {}
-    for start in range(0, len(ordered), MAX_RANGES):
-        condition, values = _build_condition(column, ordered[start : start + MAX_RANGES])
+    for group in batched(sorted(ranges), MAX_RANGES):
+        condition, values = _build_condition(column, group)
         query = f"""SELECT id, tenant, job, {column} FROM actorjobs_runs FORCE INDEX ({_INDEXES[column]})
 WHERE namespace = %s AND ({condition}) {lock}"""
         rows = connection.exec_driver_sql(query, (namespace, *values))
