@@ -61,7 +61,7 @@ class BridgeConsumer:
     must be idempotent.
     """
 
-    def __init__(self, connection: Connection, *, queues: Sequence[str], take: Take, prefetch: int) -> None:
+    def __init__(self, connection: Any, *, queues: Sequence[str], take: Take, prefetch: int) -> None:
         """Configure the consumer without connecting."""
         self._connection = with_publisher_confirms(connection)
         self._queues = queues

@@ -47,7 +47,7 @@ def return_messages(channel: Any, owner: str) -> None:
 def receive(channels: Mapping[str, Any], seconds: float, owner: str) -> None:
     """Deliver available messages to the consumer of each queue's channel.
 
-    If there are none, wait up to `seconds` for a message with `priority` in the first
+    If there are none, wait up to `seconds` for a message with priority 0 in the first
     queue. Redis can block on only one list without removing the message.
     """
     free = [(name, channel) for name, channel in channels.items() if channel.qos.can_consume()]

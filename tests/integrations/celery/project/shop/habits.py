@@ -182,31 +182,5 @@ def dawdle(seconds):
     time.sleep(seconds)
 
 
-@app.task(acks_late=False)
-def hold(number):
-    log_line(f"hold {number}")
-    wait_for_file("go")
-    print(f"printed {number}", flush=True)
-    log_line(f"held {number}")
-
-
-def wait_for_file(name):
-    while not os.path.exists(f"{os.environ['SHOP_LOG']}.{name}"):
-        time.sleep(0.01)
-
-
-def _start_child(**_):
-    log_line("a child starts")
-    if os.environ["SHOP_CHILD"] == "dies":
-        os._exit(1)
-    wait_for_file("start")
-
-
-if "SHOP_INIT" in os.environ:
-    signals.worker_init.connect(_start_child)
-if "SHOP_CHILD" in os.environ:
-    signals.worker_process_init.connect(_start_child)
-
-
 app.finalize()
 app.tasks["shop.habits.old_label"] = app.tasks["shop.habits.label"]
