@@ -28,23 +28,17 @@ _KNOWN_HEADERS: Final = re.compile(
 )
 _PACKED_HEADERS: Final = re.compile(rb"\x06tenant|actorjobs[-_](?!original|rejection)", re.IGNORECASE)
 """Our header names in AMQP 1.0's encoding, in which a string follows its length."""
-_OPTION_FIELDS: Final = frozenset(
-    {
-        "constructor_args",
-        "key_expires_in",
-        "max_attempts",
-        "meta",
-        "on_failed_key",
-        "priority",  # AMQP cannot tell priority 0 from none.
-        "retention",
-        "retry",
-        "tags",
-        "timeout",
-        "unique",
-    }
+_HEADER_FIELDS: Final = (
+    *("id", "job", "version", "queue", "payload", "tenant", "traceparent", "tracestate", "baggage", "attempt"),
+    *("idempotency_key", "delay", "expires_in", "run_at"),
 )
+"""The envelope fields that the public format carries."""
+_LOCAL_FIELDS: Final = ("v", "script", "partition_key", "parent", "added_by", "replay_if")
+"""The envelope fields that a publisher cannot set."""
 _STORE_FIELDS: Final = ("after", "batch", "replay_of", "replay_from", "deduplication_key", "dispatched_by")
 """The envelope fields that refer to other runs or grant access to the run."""
+_OPTION_FIELDS: Final = Envelope.model_fields.keys() - {*_HEADER_FIELDS, *_LOCAL_FIELDS, *_STORE_FIELDS}
+"""All other fields, including `priority`, because AMQP cannot tell priority 0 from none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

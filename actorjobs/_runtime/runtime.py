@@ -964,7 +964,7 @@ class Runtime(DispatchMixin, Dispatcher):
             AttemptTimedOut: The handler exceeded the envelope's timeout.
             IgnoredCancellation: The handler kept running after its timeout.
         """
-        from actorjobs._runtime.inline import perform_inline
+        from actorjobs._runtime.inline.perform import perform_inline
 
         await self._guard.enqueue(envelope)
         app = self._opened.app if self._opened is not None else None

@@ -31,7 +31,7 @@ from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._jobs.context import ContextInternals, running_context
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._runtime.inline import LocalBackend
+from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.framework_hooks import around_calls, around_steps, around_threads

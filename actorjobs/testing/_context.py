@@ -22,8 +22,8 @@ from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
-from actorjobs._runtime.inline import LocalBackend
-from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
+from actorjobs._runtime.inline.journal import MemoryJournal, RunOutcome
+from actorjobs._runtime.inline.perform import LocalBackend
 
 AppT = TypeVar("AppT")
 R = TypeVar("R")

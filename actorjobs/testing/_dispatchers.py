@@ -35,7 +35,7 @@ from actorjobs._model.run import (
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._runtime.inline import perform_inline
+from actorjobs._runtime.inline.perform import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._support.framework_hooks import find_open_transaction, find_sync_caller, share_test_transaction
 from actorjobs._support.text import plural

@@ -31,7 +31,6 @@ EDITS = (
     ("_store/schema/tables.py", f'HEAD = "{HEAD}"', f'HEAD = "{NEXT}"'),
     ("_store/schema/tables.py", '    Column("has_stream", Flag),', '    Column("region", ShortText(32)),\n{old}'),
     ("_store/sql/migrate.py", '"""Every migration, oldest first."""', f'REVISIONS += ("{NEXT}",)'),
-    ("_jobs/dispatch/stored_fields.py", "STORED_FIELDS = (", '{old}"region",'),
     ("_model/run.py", "    v: int = 1\n", '{old}    region: str | None = "eu"\n'),
 )
 """The path, old text, and new text of each edit."""

@@ -152,7 +152,7 @@ def test_stored_fields_match_the_runs_table() -> None:
     types = {column.name: column.type for column in runs.c if column.name in fields}
     json = {name for name, kind in types.items() if isinstance(kind, JsonText)}
     texts = {name for name, kind in types.items() if isinstance(kind, ShortText | LongText)} - json
-    assert tuple(types) == STORED_FIELDS
+    assert set(types) == set(STORED_FIELDS)
     assert json == {"payload", *JSON_FIELDS}
     assert {name: getattr(types[name], "length", None) or math.inf for name in texts} == MAX_LENGTHS
 

@@ -16,11 +16,11 @@ from actorjobs._codec import LIMITS, encode
 from actorjobs._model.run import NIL_ID, Envelope, is_run_id
 from actorjobs.errors import InvalidOption
 
-STORED_FIELDS = (
-    *("id", "tenant", "job", "version", "queue", "priority", "max_attempts", "timeout", "payload", "constructor_args"),
-    *("retry", "retention", "tags", "meta", "traceparent", "tracestate", "baggage", "parent", "batch", "replay_of"),
-    *("deduplication_key", "idempotency_key", "partition_key"),
+_FIELDS_WITHOUT_COLUMN = (
+    *("v", "attempt", "script", "unique", "after", "added_by", "replay_if", "replay_from", "dispatched_by"),
+    *("delay", "run_at", "expires_in", "key_expires_in", "on_failed_key"),
 )
+STORED_FIELDS = tuple(name for name in Envelope.model_fields if name not in _FIELDS_WITHOUT_COLUMN)
 JSON_FIELDS = ("constructor_args", "retry", "tags", "meta")
 MAX_LENGTHS = {
     "tenant": 128,

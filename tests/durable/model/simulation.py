@@ -29,7 +29,7 @@ from actorjobs._model import journal as model
 from actorjobs._model.journal import Entry, Snapshot, StepKind, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
-from actorjobs._runtime.inline import LocalBackend
+from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._support.clock import Timer
 from tests.durable.model.programs import (
     EARLY,

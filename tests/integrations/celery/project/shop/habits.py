@@ -5,7 +5,7 @@ import os
 import signal
 import time
 
-from celery import Task, signals
+from celery import Task
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 
 from shop.celery import app

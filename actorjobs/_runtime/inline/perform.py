@@ -32,7 +32,7 @@ from actorjobs._model.retry import override_retry
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.memory_journal import MemoryJournal, RunOutcome
+from actorjobs._runtime.inline.journal import MemoryJournal, RunOutcome
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
 from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid, ResultTimeout

@@ -1,0 +1,1 @@
+"""Perform handlers in the calling process, without a worker or a store."""
