@@ -98,8 +98,8 @@ TIME_BUDGETS = (
     "actorjobs._store.search.pagination.SCAN_SECONDS",
     "actorjobs._worker.recovery.loop_monitor.WARN_AFTER_SECONDS",
     "actorjobs._worker.idle.BUSY_SECONDS",
-    "actorjobs._worker.observers.CALL_TIMEOUT",
-    "actorjobs._worker.observers.CLOSE_SECONDS",
+    "actorjobs._engine.observers.CALL_TIMEOUT",
+    "actorjobs._engine.observers.CLOSE_SECONDS",
     "actorjobs.telemetry._metrics.baseline.COLLECT_TIMEOUT",
 )
 """Real durations after which the package cuts work short or logs a warning."""

@@ -15,11 +15,11 @@ from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
 from actorjobs._engine.dispatch import DispatchPipeline
+from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.results import Results
 
 
 class AdminApi:

@@ -21,6 +21,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.group_commit import group_calls
+from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.dispatch.batch import (
@@ -43,7 +44,6 @@ from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.results import Results
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 EVENT_POLL_SECONDS: Final = 0.2

@@ -13,6 +13,7 @@ from typing import Any, Final
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.export import load_run_details
 from actorjobs._admin.filters import check_strings
+from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import current_context
 from actorjobs._jobs.options.spec import check_tenant
@@ -23,7 +24,6 @@ from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import PAGE_SIZE, DataLocation, Kind, Search
 from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_number
-from actorjobs._worker.results import Results
 from actorjobs.errors import ContextMissing, InvalidOption, RunNotFound
 
 WAIT_SECONDS: Final = 30.0

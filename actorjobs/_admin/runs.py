@@ -39,6 +39,7 @@ from actorjobs._admin.tail import Change, Reported, Tail, new_entries
 from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
+from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.request import RunHandle, run_failed_error
@@ -77,7 +78,6 @@ from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.results import Results
 from actorjobs._worker.streams.reader import StreamReader
 from actorjobs.errors import (
     ActorJobsError,

@@ -11,6 +11,7 @@ A run passes through the modules in this order:
 - `outcome` classifies the handler's error, if any.
 - `group_commit` records the settlement.
 - `events` publishes the settlement.
+- `results` and `observers` pass it on to the application.
 
 Features attach through the protocols in `extensions`.
 """

@@ -22,6 +22,8 @@ from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._engine.group_commit import GroupCommitWriter
+from actorjobs._engine.observers import Observers
+from actorjobs._engine.results import Results
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.dispatch.envelopes import shared_views
 from actorjobs._model.claims import NextAttempt
@@ -36,8 +38,6 @@ from actorjobs._store.backends.registry import get_dialect
 from actorjobs._support.framework_hooks import ThreadBridge
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.observers import Observers
-from actorjobs._worker.results import Results
 from actorjobs.config import Settings
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from actorjobs.telemetry._metrics.instruments import get_meters

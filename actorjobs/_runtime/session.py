@@ -26,6 +26,8 @@ from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.events import Dispatched, Events, Subscriber
 from actorjobs._engine.group_commit import GroupCommitWriter
+from actorjobs._engine.observers import Observers
+from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.declare.schedule import Schedule
@@ -46,8 +48,6 @@ from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.maintenance.statistics import AttemptCounts
-from actorjobs._worker.observers import Observers
-from actorjobs._worker.results import Results
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._metrics.baseline import export_baseline
@@ -58,9 +58,9 @@ if TYPE_CHECKING:
     from actorjobs._admin.api import AdminApi
     from actorjobs._engine.executor import Executor
     from actorjobs._isolation.parent.runner import ChildProcessRunner
+    from actorjobs._runtime.metrics import RuntimeMetrics
     from actorjobs._worker.idle import IdleCheck
     from actorjobs._worker.journal import JournalWriter
-    from actorjobs._worker.metrics import RuntimeMetrics
     from actorjobs._worker.worker import Worker
 
 logger = logging.getLogger("actorjobs.runtime")
@@ -315,7 +315,7 @@ class RuntimeSession(Client):
         meters = get_meters(self._options.meter_provider)
         if meters is None:
             return None
-        from actorjobs._worker.metrics import RuntimeMetrics
+        from actorjobs._runtime.metrics import RuntimeMetrics
 
         metering = RuntimeMetrics(
             meters,
@@ -383,10 +383,12 @@ class RuntimeSession(Client):
             open_store=partial(self._new_store, inline=True),
             find_blocking_run=partial(_find_blocking_run, executor),
             errors=self._collect_errors,
-            scheduler=Scheduler(services, declaration=declaration, metrics=self._metering),
+            scheduler=Scheduler(
+                services, declaration=declaration, metrics=self._metering.runs if self._metering else None
+            ),
             resolver=self._resolver,
             counts=self.counts,
-            metrics=self._metering,
+            metrics_tasks=self._metering.tasks if self._metering else (),
         )
         self.worker = build_worker(services, executor, options)
         self.idle = IdleCheck(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -33,9 +33,8 @@ from actorjobs._worker.maintenance.retention import expiry_task, retention_task
 from actorjobs._worker.maintenance.statistics import AttemptCounts, BacklogRecorder
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.stuck_handlers import StuckHandlerMonitor
-from actorjobs._worker.maintenance.task import Maintenance
+from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.maintenance.unknown_jobs import UnknownJobs
-from actorjobs._worker.metrics import RuntimeMetrics
 from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore, VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.loop_monitor import FindBlockingRun, LoopMonitor
@@ -68,7 +67,7 @@ class WorkerOptions:
     scheduler: Scheduler
     resolver: DependencyResolver
     counts: AttemptCounts
-    metrics: RuntimeMetrics | None
+    metrics_tasks: Sequence[MaintenanceTask]
 
 
 def build_worker(services: Services, executor: Executor, options: WorkerOptions) -> Worker:
@@ -112,9 +111,8 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         options.counts.task,
         StuckHandlerMonitor(services, pools=pools, running=executor.running).task,
         UnknownJobs(services, pools=pools).task,
+        *options.metrics_tasks,
     )
-    if options.metrics is not None:
-        maintenance.add(*options.metrics.tasks)
     return Worker(
         services=services,
         executor=executor,

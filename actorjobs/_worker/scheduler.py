@@ -17,7 +17,7 @@ from actorjobs._store.schedules import Declaration
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.task import MaintenanceTask
-from actorjobs._worker.metrics import RuntimeMetrics
+from actorjobs.telemetry._metrics.runs import RunMetrics
 
 logger = logging.getLogger("actorjobs.schedules")
 
@@ -36,7 +36,7 @@ the newer version may still be running when the workers of the older version sta
 class Scheduler:
     """The maintenance task that polls for due ticks."""
 
-    def __init__(self, services: Services, *, declaration: Declaration, metrics: RuntimeMetrics | None) -> None:
+    def __init__(self, services: Services, *, declaration: Declaration, metrics: RunMetrics | None) -> None:
         """Create the scheduler.
 
         `declaration` holds the schedules defined in this application's code. Schedules
@@ -85,7 +85,7 @@ class Scheduler:
     def _publish(self, result: TickResult, seconds: float) -> None:
         if result.runs:
             if self._metrics is not None:
-                self._metrics.runs.record_dispatch(result.runs, result.results, seconds)
+                self._metrics.record_dispatch(result.runs, result.results, seconds)
             self._events.accepted(list(zip(result.runs, result.results, strict=True)))
         for run in result.canceled:
             self._events.run_changed("canceled" if run.state is RunState.CANCELED else "cancel_requested", run)

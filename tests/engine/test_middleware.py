@@ -16,8 +16,8 @@ from pydantic import BaseModel
 from sqlalchemy import text
 
 import actorjobs as aj
+from actorjobs._engine import observers as observers_module
 from actorjobs._jobs import policy as policies
-from actorjobs._worker import observers as observers_module
 from tests.conftest import MakeRuntime
 
 

@@ -11,9 +11,9 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._admin import batches, runs
+from actorjobs._engine import results
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._support.pacing import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_time
-from actorjobs._worker import results
 from actorjobs._worker.streams import reader
 from tests.support.waiting import TIMEOUT_SECONDS, until
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._engine import observers as observers_module
+from actorjobs._engine.observers import Observers
 from actorjobs._jobs.middleware import Observer
-from actorjobs._worker import observers as observers_module
-from actorjobs._worker.observers import Observers
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, until
 

@@ -8,13 +8,13 @@ from contextlib import ExitStack, suppress
 
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
+from actorjobs._engine.results import Results
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store import Store
 from actorjobs._store.streams import StreamPage
 from actorjobs._support.pacing import sleep_until_poll
-from actorjobs._worker.results import Results
 from actorjobs.errors import StoreUnavailable
 
 POLL_SECONDS = 0.05

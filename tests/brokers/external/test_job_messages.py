@@ -341,7 +341,7 @@ async def test_unrecorded_jobs_are_counted_without_a_worker(broker: Broker) -> N
 
 
 async def test_unrecorded_jobs_are_counted_behind_a_full_pool(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actorjobs._worker.metrics.BACKLOG_SECONDS", 0.1)
+    monkeypatch.setattr("actorjobs._runtime.metrics.BACKLOG_SECONDS", 0.1)
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.depth.INTERVAL", 3600.0)  # It would record the jobs.
     measured = Measured()
     async with broker.runtime(queues={"work": 1}, meter_provider=measured.provider) as worker:

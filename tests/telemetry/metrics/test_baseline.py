@@ -18,7 +18,7 @@ from opentelemetry.sdk.metrics.export import (
 )
 
 import actorjobs as aj
-from actorjobs._worker.metrics import RuntimeMetrics
+from actorjobs._runtime.metrics import RuntimeMetrics
 from actorjobs.telemetry._metrics import baseline
 from actorjobs.telemetry._metrics.catalog import BROKER_CONNECTED
 from tests.conftest import MakeRuntime

@@ -391,7 +391,7 @@ async def test_without_an_sdk_nothing_is_measured(
     make_runtime: MakeRuntime, provider: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     created: list[object] = []
-    monkeypatch.setattr("actorjobs._worker.metrics.RuntimeMetrics", created.append)
+    monkeypatch.setattr("actorjobs._runtime.metrics.RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=provider):
         await (await work.dispatch(Work())).result(timeout=60)
     assert created == []
@@ -400,7 +400,7 @@ async def test_without_an_sdk_nothing_is_measured(
 async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
     created: list[object] = []
-    monkeypatch.setattr("actorjobs._worker.metrics.RuntimeMetrics", created.append)
+    monkeypatch.setattr("actorjobs._runtime.metrics.RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=MeterProvider()):
         await (await work.dispatch(Work())).result(timeout=60)
     assert created == []

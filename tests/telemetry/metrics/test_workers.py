@@ -12,8 +12,8 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
+from actorjobs._runtime import metrics as runtime_metrics
 from actorjobs._store.reports import Backlog, WorkerInfo
-from actorjobs._worker import metrics as worker_metrics
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs.telemetry._metrics.catalog import METRICS, QUEUE_DEPTH, RETRIES
@@ -43,8 +43,8 @@ async def blocking(payload: Work) -> None:
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_metrics, "POLL_INTERVAL", 0.1)
-    monkeypatch.setattr(worker_metrics, "BACKLOG_SECONDS", 0.2)
+    monkeypatch.setattr(runtime_metrics, "POLL_INTERVAL", 0.1)
+    monkeypatch.setattr(runtime_metrics, "BACKLOG_SECONDS", 0.2)
 
 
 class Latch:
@@ -134,7 +134,7 @@ async def test_older_worker_without_metadata_is_assumed_to_report(make_runtime: 
 
 @pytest.mark.slow
 async def test_stale_backlog_is_not_reported(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_metrics, "STALE_SECONDS", 1.0)
+    monkeypatch.setattr(runtime_metrics, "STALE_SECONDS", 1.0)
     measured = Measured()
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
@@ -279,9 +279,9 @@ async def test_dropped_observations_are_counted(make_runtime: MakeRuntime, monke
     async def sleeps(_observation: aj.types.Observation) -> None:
         await asyncio.sleep(60)
 
-    monkeypatch.setattr("actorjobs._worker.observers.MAX_PENDING", 2)
-    monkeypatch.setattr("actorjobs._worker.observers.CALL_TIMEOUT", 3600)
-    monkeypatch.setattr("actorjobs._worker.observers.CLOSE_SECONDS", 0.05)
+    monkeypatch.setattr("actorjobs._engine.observers.MAX_PENDING", 2)
+    monkeypatch.setattr("actorjobs._engine.observers.CALL_TIMEOUT", 3600)
+    monkeypatch.setattr("actorjobs._engine.observers.CLOSE_SECONDS", 0.05)
     measured = Measured()
     async with make_runtime(measured, observers=[sleeps]).client():
         for n in range(6):
