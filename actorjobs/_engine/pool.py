@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from actorjobs._codec import clip
-from actorjobs._engine.actor_start import ActorStarter
+from actorjobs._engine.actor_start import start_actor
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy, Performer
@@ -131,7 +131,6 @@ class PoolActor:
         self._clock = clock
         self._background = Background(name=name, work=self._work)
         self._is_stopping_actor = False
-        self._starter = ActorStarter()
         self.is_starting = False
         self.failed_starts = 0
         """The number of consecutive failed starts of the application's actor."""
@@ -201,7 +200,7 @@ class PoolActor:
             self._predecessors.pop()
         while True:
             try:
-                actor = await guard_cancellation(self._starter.start(make()))
+                actor = await guard_cancellation(start_actor(make()))
             except asyncio.CancelledError:
                 raise
             except BaseException as error:  # A call to `exit()` in application code must not stop the worker.
@@ -212,7 +211,6 @@ class PoolActor:
                 self.is_starting = False
                 self._start_error.clear()
                 return actor
-            await self._starter.wait_for_threads()
             await self._clock.sleep(START_BACKOFF.after(self.failed_starts, random.random))
 
     async def _stop_actor(self, actor: Actor) -> None:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import anyio.to_thread
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import actor_start, pool
+from actorjobs._engine import pool
 from actorjobs.testing import fake_context
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -317,53 +315,6 @@ async def test_hanging_start_is_canceled_and_retried(make_runtime: MakeRuntime) 
     async with runtime:
         assert await (await send.dispatch()).result(timeout=60) == 1
     assert "Increase Hanging.start_timeout" in errors[0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "in_thread",
-    [
-        asyncio.to_thread,
-        anyio.to_thread.run_sync,
-        lambda load: asyncio.get_running_loop().run_in_executor(None, load),
-        lambda load: asyncio.gather(asyncio.to_thread(load), asyncio.sleep(0)),
-    ],
-    ids=["asyncio", "anyio", "executor", "child task"],
-)
-async def test_a_retry_waits_for_the_thread_of_a_start_that_timed_out(
-    make_runtime: MakeRuntime, in_thread: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pool, "START_BACKOFF", aj.Fixed(0))
-    monkeypatch.setattr(actor_start, "THREAD_POLL_SECONDS", 0.001)
-    release = threading.Event()
-    loads: list[None] = []
-    checks: list[None] = []
-    abandoned_calls = actor_start._abandoned_calls
-    monkeypatch.setattr(actor_start, "_abandoned_calls", lambda: checks.append(None) or abandoned_calls())
-
-    def load() -> None:
-        loads.append(None)
-        release.wait(60)
-
-    class Model(Mailer):
-        start_timeout = 0.05
-
-        async def on_start(self) -> None:
-            if not release.is_set():
-                await in_thread(load)
-            await super().on_start()
-
-    async with make_runtime(send, queues=smtp(1, Model)) as runtime:
-        try:
-            await until(lambda: loads and runtime.health)
-            handle = await send.dispatch()
-            # Every check for leftover threads is a point at which a second load could begin.
-            checks_so_far = len(checks)
-            await until(lambda: len(checks) > checks_so_far + 10 or len(loads) > 1)
-            assert len(loads) == 1
-        finally:
-            release.set()
-        assert await handle.result(timeout=60) == 1
 
 
 @pytest.mark.parametrize("seconds", [0, -1, "30", True, float("nan")])

@@ -68,8 +68,9 @@ class Actor:
     start_timeout: float | None = 30.0
     """The time limit for `on_start` in seconds (up to one day), or `None` for no limit.
 
-    After the timeout, `on_start` is canceled and retried on a new instance. If it was
-    awaiting a thread, the retry waits until the thread's call has returned.
+    After the timeout, `on_start` is canceled and retried on a new instance. A thread
+    that it was awaiting keeps running, and can overlap with the retry. With
+    `isolation="process"`, the actor's process is killed instead.
     """
 
     async def on_start(self) -> None:
