@@ -28,7 +28,7 @@ from datetime import UTC, datetime
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.harness import servers
 from benchmarks.harness.command import output_file, parse, positive_float, positive_int

@@ -40,8 +40,8 @@ from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
-from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
+from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible

@@ -9,7 +9,7 @@ from typing import Any
 from actorjobs._admin.audit import AuditWriter, describe_criteria
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Run, RunFilter
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 200

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import TypeVar
 
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import Backlog, QueueCounts
+from actorjobs._store.store import Store
 
 Counts = TypeVar("Counts", QueueCounts, QueueInfo)
 

@@ -6,8 +6,8 @@ import math
 from random import Random
 
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._store import Store
 from actorjobs._store.records import PollResult
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 
 

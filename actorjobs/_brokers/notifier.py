@@ -22,9 +22,9 @@ from typing import Any, Protocol
 from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import Claim, NextAttempt
-from actorjobs._store import Store
 from actorjobs._store.records import SOON_SECONDS, Notification, PollResult
 from actorjobs._store.sql.database import OnError
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 
 POLL_SECONDS = 1.0

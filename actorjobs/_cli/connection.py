@@ -14,8 +14,8 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._model.principal import acting_as
 from actorjobs._runtime.runtime import Runtime
-from actorjobs._store import Store, open_store, redact_store_url
-from actorjobs._store.backends.registry import database_path, parse_url
+from actorjobs._store.backends.registry import database_path, parse_url, redact_store_url
+from actorjobs._store.store import Store, open_store
 from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings

@@ -6,8 +6,8 @@ import os
 from dataclasses import dataclass
 
 from actorjobs._cli.connection import connected_store
-from actorjobs._store import NEEDED_VERSION, redact_store_url
-from actorjobs._store.backends.registry import database_path, parse_url
+from actorjobs._store.backends.registry import database_path, parse_url, redact_store_url
+from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import REVISIONS
 from actorjobs.config import Settings
 
@@ -23,7 +23,7 @@ class Outdated:
 
     def __str__(self) -> str:
         state = "has no actorjobs tables yet" if self.version is None else f"is at schema version {self.version}"
-        return f"{self.url} {state}, but version {NEEDED_VERSION} is required"
+        return f"{self.url} {state}, but version {HEAD} is required"
 
 
 async def find_outdated(settings: Settings) -> Outdated | None:
@@ -38,7 +38,7 @@ async def find_outdated(settings: Settings) -> Outdated | None:
     async with connected_store(settings) as store:
         # Reading a missing file would create it.
         version = await store.schema_version() if _exists(path) else None
-    if version == NEEDED_VERSION or (version is not None and version not in REVISIONS):
+    if version == HEAD or (version is not None and version not in REVISIONS):
         return None
     return Outdated(url=redact_store_url(settings.store_url), version=version)
 

@@ -23,7 +23,7 @@ from actorjobs._model.run import (
     describe_state,
     parse_trace_id,
 )
-from actorjobs._store import after_transaction
+from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.records import RunSummary, to_observation
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import blank_unprintable

@@ -31,7 +31,7 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import override_retry, sole_error
 from actorjobs._model.run import Attempt, CancelReason, ErrorInfo, Outcome, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs.errors import (
     ActorJobsError,
     EncryptionKeyMissing,

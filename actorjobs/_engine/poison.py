@@ -18,7 +18,7 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
 from actorjobs._model.poison import is_reset_by_progress
 from actorjobs._model.run import Attempt, Outcome
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
 

@@ -10,7 +10,7 @@ from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._tasks import Background, wait_for_event

@@ -11,7 +11,7 @@ from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.telemetry._tracing.tracer import Tracer
 

@@ -21,7 +21,7 @@ from actorjobs.telemetry._conventions import Destination
 if TYPE_CHECKING:
     from actorjobs._brokers.notifier import Notifier
     from actorjobs._brokers.rabbitmq import Difference, JobPublisher
-    from actorjobs._store import Store
+    from actorjobs._store.store import Store
 
 MISSING_DRIVER = "The RabbitMQ driver is not installed. Install actorjobs[rabbitmq]."
 UNSUPPORTED_BROKER = (

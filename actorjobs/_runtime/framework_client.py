@@ -32,9 +32,9 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination
 from actorjobs._runtime.session import Client, SessionOptions, create_services, get_dispatch_wait, new_cipher
-from actorjobs._store import Store
 from actorjobs._store.backends.external import ExternalDatabase, resolve_sync
 from actorjobs._store.backends.registry import get_dialect
+from actorjobs._store.store import Store
 from actorjobs._support.framework_hooks import ThreadBridge
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._worker.dependencies import DependencyResolver

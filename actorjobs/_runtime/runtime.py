@@ -54,9 +54,8 @@ from actorjobs._runtime.arguments import (
 )
 from actorjobs._runtime.notebook import find_orphaned_runtimes
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
-from actorjobs._store import Store
 from actorjobs._store.sql.diagnostics import UnsupportedTopology
-from actorjobs._store.store import StoreHandle
+from actorjobs._store.store import Store, StoreHandle
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched

@@ -41,8 +41,9 @@ from actorjobs._model.run import Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination, open_notifier
-from actorjobs._store import Store, is_in_memory, open_store
+from actorjobs._store.backends.registry import is_in_memory
 from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop

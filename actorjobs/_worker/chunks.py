@@ -30,7 +30,7 @@ from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._model.transaction import Transaction
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._worker.context import complete_attempts
 
 logger = logging.getLogger("actorjobs.worker")

@@ -32,9 +32,9 @@ from actorjobs._model.retry import Retry, find_deadline_start, measure_retry_tim
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
-from actorjobs._store import Store
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.sql.database import LockTimeout
+from actorjobs._store.store import Store
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
 from actorjobs._worker.streams.writer import StreamWriter

@@ -25,8 +25,8 @@ from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
-from actorjobs._store import Store
 from actorjobs._store.durable.inbox import Delivery, Message
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
 from actorjobs._worker.dependencies import DependencyResolver

@@ -76,7 +76,7 @@ async def run_faststream(step: str, options: dict[str, Any], meter: Meter) -> No
 async def run_actorjobs(step: str, options: dict[str, Any], meter: Meter) -> None:
     import actorjobs as aj
     from actorjobs._runtime.broker import OpenTopology
-    from actorjobs._store import open_store
+    from actorjobs._store.store import open_store
     from actorjobs._support.clock import SystemClock
 
     @aj.job("noop")

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from sqlalchemy import URL, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.reporting import machine
 from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, VALKEY

@@ -45,7 +45,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 import actorjobs as aj
 from actorjobs._cli.worker.process import run_on_uvloop
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from benchmarks.harness.builds import build_directory
 from benchmarks.harness.command import parse, positive_float, positive_int
 from benchmarks.harness.servers import drop_database, engine_url, missing, process, server_store

@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 from sqlalchemy import func, select, text
 
 from actorjobs._model.run import RunState
-from actorjobs._store import Store, open_store
 from actorjobs._store.schema import tables
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs._worker.maintenance.retention import PURGE_LIMIT
 from benchmarks.harness.fixtures import CHUNK, add

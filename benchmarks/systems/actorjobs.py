@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._runtime.broker import OpenTopology
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan

@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, make_url
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
 from actorjobs._codec.url_credentials import redact_urls
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.integrations.flask import ActorJobs
 from tests.credentials.accounts import SECRET, double

@@ -14,7 +14,7 @@ from typing import Any
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics.doctor import Finding
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import until
 

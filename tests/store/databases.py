@@ -17,10 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
 
-from actorjobs._store import Store, open_store
 from actorjobs._store.schema import comparison
 from actorjobs._store.schema.tables import metadata, runs, schedules
 from actorjobs._store.sql.migrate import upgrade
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance import OpenStore, OpenTransaction

@@ -27,7 +27,7 @@ from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttemp
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptCounters, AttemptResult, decide
 from actorjobs._model.poison import LOSS_DELAYS
 from actorjobs._model.run import Envelope, Outcome, RunState
-from actorjobs._store import Store, open_store
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs._worker.maintenance.rescue import rescue_settlements

@@ -16,7 +16,7 @@ from sqlalchemy.engine import make_url
 
 from actorjobs._model.claims import release_claim
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, SystemClock
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.claim import Delivering

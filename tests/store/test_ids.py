@@ -15,10 +15,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import actorjobs as aj
 from actorjobs._model.run import NIL_ID, After, RunFilter, new_id
-from actorjobs._store import Store
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.schema.columns import HexBytes, id_text
 from actorjobs._store.schema.tables import KEEPS_RESULT, metadata, runs, waits
+from actorjobs._store.store import Store
 from tests.store.conformance.support import accepted, ending, envelope, take
 from tests.store.databases import Stores, transactions_on
 from tests.support.waiting import TIMEOUT_SECONDS

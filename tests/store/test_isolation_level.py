@@ -12,8 +12,8 @@ from sqlalchemy import Connection, NullPool, text
 from sqlalchemy.engine import make_url
 
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._store import Store
 from actorjobs._store.sql import pooled
+from actorjobs._store.store import Store
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import accepted, end, take

@@ -11,8 +11,8 @@ from sqlalchemy import NullPool, delete, select, text
 import actorjobs as aj
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import Outcome
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import limit_keys
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
 from tests.store.conformance.support import end, envelope

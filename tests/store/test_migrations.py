@@ -14,9 +14,9 @@ from alembic.operations import Operations
 from sqlalchemy import create_engine, event
 
 import actorjobs as aj
-from actorjobs._store import open_store
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import current_version, upgrade
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.store.databases import create_database, drop_database, migrated_file
 from tests.support.waiting import TIMEOUT_SECONDS

@@ -21,11 +21,12 @@ from sqlalchemy.orm import Session
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Accepted, Outcome, RunState
-from actorjobs._store import Store, open_store, upgrade_sql
 from actorjobs._store.backends.mysql.dialect import MysqlDialect
+from actorjobs._store.backends.registry import upgrade_sql
 from actorjobs._store.lifecycle import admission
 from actorjobs._store.schema.columns import to_bytes
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,

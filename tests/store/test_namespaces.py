@@ -18,11 +18,11 @@ from sqlalchemy import Column, Connection, Table, insert, select, update
 
 from actorjobs._model.journal import Entry, RunKey
 from actorjobs._model.run import After, RunState, new_id
-from actorjobs._store import Store
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.schema.columns import Serial, UtcDateTime
 from actorjobs._store.schema.tables import WAITING_FOR_RUN, identity, metadata, runs, steps, streams, waits
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.features.schedules import put, schedule

@@ -10,8 +10,8 @@ from sqlalchemy import event
 from sqlalchemy.engine import Engine
 
 from actorjobs._model.run import RunFilter, RunState
-from actorjobs._store import Store
 from actorjobs._store.search import pagination as pages
+from actorjobs._store.store import Store
 from tests.store.conformance.support import accepted, brought_to, end, envelope, run_id, take
 from tests.store.databases import Stores
 
@@ -100,7 +100,7 @@ async def test_indexed_filters_need_no_scan(store: Store, monkeypatch: pytest.Mo
 
 
 async def test_other_namespaces_do_not_appear_in_pages(stores: Stores, url: str, store: Store) -> None:
-    from actorjobs._store import open_store
+    from actorjobs._store.store import open_store
     from actorjobs._support.clock import SystemClock
 
     own_run = envelope()

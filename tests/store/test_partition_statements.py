@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy import Connection, text
 
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._store import Store
 from actorjobs._store.limits import statements
 from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.schema.columns import EPOCH
+from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from tests.store.conformance.support import JOB, QUEUE, accepted, envelope
 from tests.store.databases import opening

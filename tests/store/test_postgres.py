@@ -25,7 +25,6 @@ from sqlalchemy.orm import Session
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
-from actorjobs._store import Store, open_store
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
@@ -35,6 +34,7 @@ from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
 from actorjobs._store.sql import migrate, pooled, scan_cursor
 from actorjobs._store.sql.new_rows import envelopes_to_rows
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores, create_database, drop_database
 

@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs._model.run import Accepted, Envelope, new_traceparent
-from actorjobs._store import Store
 from actorjobs._store.lifecycle import admission
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.store import Store
 from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack, ValueRejected
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores, create_database, drop_database

@@ -11,8 +11,8 @@ from sqlalchemy import delete, select, text, update
 
 import actorjobs as aj
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import limit_keys, runs
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.limits import OTHER, accepted, claim_runs, set_limits
 from tests.store.conformance.support import OWNER, envelope

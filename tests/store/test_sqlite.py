@@ -22,7 +22,6 @@ from sqlalchemy import Connection, create_engine, event, text
 from sqlalchemy.orm import Session
 
 from actorjobs._model.run import Accepted, RunState
-from actorjobs._store import Store, open_store
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite import dialect as sqlite_dialect
@@ -30,6 +29,7 @@ from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import VERSION_TABLE, metadata
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
@@ -335,7 +335,7 @@ import asyncio, os, sys
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import StoreUnavailable
 from actorjobs._model.run import Envelope
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 
 async def main():
     store = await open_store("sqlite://", namespace="default", clock=SystemClock())
@@ -391,7 +391,7 @@ INSERT_ON_REQUEST = """
 import asyncio, sys, time
 from actorjobs._support.clock import SystemClock
 from actorjobs._model.run import Envelope
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 
 async def main():
     print("ready", flush=True)

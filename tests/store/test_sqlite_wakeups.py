@@ -16,8 +16,8 @@ from sqlalchemy import create_engine
 
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._store import Store
 from actorjobs._store.backends.sqlite import database, wakeups
+from actorjobs._store.store import Store
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores
 from tests.store.test_sqlite import database_path

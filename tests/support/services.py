@@ -11,7 +11,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs.telemetry._tracing.tracer import open_carrier
 from actorjobs.testing import RecordingDispatcher

@@ -14,8 +14,7 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
-from actorjobs._store import redact_store_url
-from actorjobs._store.backends.registry import open_database
+from actorjobs._store.backends.registry import open_database, redact_store_url
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from tests.support.ports import free_port

@@ -9,8 +9,8 @@ import asyncpg
 import pytest
 
 from actorjobs._admin.diagnostics import doctor
-from actorjobs._store import open_store
 from actorjobs._store.backends.postgres import server_info as server_info
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import becomes
 from tests.system.support import postgres

@@ -14,9 +14,9 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.lease import LeaseTiming, Phase, phase
-from actorjobs._store import Store, open_store
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.recovery import lock_file

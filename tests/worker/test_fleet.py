@@ -19,12 +19,12 @@ import actorjobs as aj
 from actorjobs._brokers import notifier
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.lease import LeaseTiming
-from actorjobs._store import Store
 from actorjobs._store.backends.postgres import dialect as postgres_dialect
 from actorjobs._store.queues import state as queue_store
 from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
 from actorjobs._store.sql import pooled
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.worker import Worker
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until

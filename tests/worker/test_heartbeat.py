@@ -22,9 +22,9 @@ import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import RunState
-from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.reports import WorkerInfo
+from actorjobs._store.store import Store, open_store
 from actorjobs._worker.maintenance.rescue import Reconciler, rescue
 from actorjobs._worker.recovery import loop_monitor
 from actorjobs._worker.recovery.detector import FailureDetector

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.recovery.lease import MAX_LEADERS, Lease

@@ -12,10 +12,10 @@ import pytest
 import actorjobs as aj
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._model.claims import Claim, ClaimRequest, release_claim
-from actorjobs._store import Store
 from actorjobs._store.queues import poll as poll
 from actorjobs._store.queues import state as queues
 from actorjobs._store.sql.scan_cursor import ScanCursor
+from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from actorjobs._worker.recovery.lock_file import new_worker
 from tests.support.waiting import becomes, until

@@ -8,7 +8,7 @@ import pytest
 
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder

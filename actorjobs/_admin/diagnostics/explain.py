@@ -25,13 +25,13 @@ from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
 from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
-from actorjobs._store import Store
 from actorjobs._store.lifecycle.unblocking import INCOMPATIBLE_INPUT_PREFIX
 from actorjobs._store.limits.ordering import Head
 from actorjobs._store.limits.positions import OrderStatus
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import Dependency, LimitUsage, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
+from actorjobs._store.store import Store
 from actorjobs._support.text import plural
 from actorjobs._worker.recovery.lock_file import read_lock
 from actorjobs.errors import StepFailed, WorkerIncompatible

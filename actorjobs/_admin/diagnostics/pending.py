@@ -14,7 +14,7 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.journal import StepKind, StepRecord
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Envelope, Run, RunFilter, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs.errors import PayloadInvalid
 
 PAGE_SIZE: Final = 200

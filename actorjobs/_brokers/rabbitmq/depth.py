@@ -25,7 +25,7 @@ from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.notifications import Notification, Publisher
 from actorjobs._brokers.rabbitmq.policies import VANISHING, PolicyMonitor
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import BrokerUnavailable, StoreUnavailable
 

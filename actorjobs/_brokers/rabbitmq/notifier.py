@@ -33,7 +33,7 @@ from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._tasks import run_concurrently
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch

@@ -12,7 +12,9 @@ from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, connected_store, is_missing_file, require_store
 from actorjobs._cli.output import print_json, print_line
 from actorjobs._cli.store_options import get_store_option
-from actorjobs._store import NEEDED_VERSION, Store, redact_store_url, upgrade_sql
+from actorjobs._store.backends.registry import redact_store_url, upgrade_sql
+from actorjobs._store.schema.tables import HEAD
+from actorjobs._store.store import Store
 from actorjobs.config import Settings, load_settings
 
 app = typer.Typer(no_args_is_help=True)
@@ -25,7 +27,7 @@ def upgrade(app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Upgrade the schema to the version that this release requires."""
     settings = _resolve_settings(app_name)
     _with_store(settings, Store.migrate)
-    _print_version(NEEDED_VERSION, settings, as_json)
+    _print_version(HEAD, settings, as_json)
 
 
 @app.command()
@@ -65,12 +67,12 @@ def sql(app_name: AppOption = None) -> None:
 
 def _print_version(version: str | None, settings: Settings, as_json: bool) -> None:
     if as_json:
-        print_json({"version": version, "needed": NEEDED_VERSION, "store": redact_store_url(settings.store_url)})
+        print_json({"version": version, "needed": HEAD, "store": redact_store_url(settings.store_url)})
     else:
-        if version == NEEDED_VERSION:
+        if version == HEAD:
             status = f"schema is up to date ({version})"
         else:
-            status = f"schema is {version or 'missing'}, but this release requires {NEEDED_VERSION}"
+            status = f"schema is {version or 'missing'}, but this release requires {HEAD}"
         print_line(f"{redact_store_url(settings.store_url)}: {status}")
 
 

@@ -18,9 +18,9 @@ from actorjobs._model.lease import LeaseTiming
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.poison import POISON_THRESHOLD, is_charged, is_reset_by_progress
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
-from actorjobs._store import Store
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.store import Store
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease

@@ -9,9 +9,9 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store import Store
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
+from actorjobs._store.store import Store
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs.errors import StoreUnavailable
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
-from actorjobs._store import Store
 from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.store import Store
 from actorjobs._worker.recovery.lease import Lease
 
 MAX_HELD_RUNS = 1000

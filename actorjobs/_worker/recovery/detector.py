@@ -7,8 +7,8 @@ from collections.abc import Container, Sequence
 from datetime import datetime
 
 from actorjobs._model.lease import DEFAULT_LEASE, MIN_LEASE, LeaseTiming, LockState, Verdict, verdict
-from actorjobs._store import Store
 from actorjobs._store.reports import WorkerInfo
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import find_stale_locks, read_lock, remove_lock_file

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
 
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._worker.recovery.lease import Lease, Write

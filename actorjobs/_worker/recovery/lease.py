@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Any
 
 from actorjobs._model.lease import DEFAULT_LEASE, LeaseTiming, Phase, phase
-from actorjobs._store import Store
 from actorjobs._store.engine.workers import MAX_LEADERS
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._tasks import ErrorLog
 from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker

@@ -12,7 +12,7 @@ from actorjobs._engine.results import Results
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._store.streams import StreamPage
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs.errors import StoreUnavailable

@@ -18,7 +18,7 @@ from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Segment, Source, Stream, digest_checkpoint
 from actorjobs._model.transaction import Transaction
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost, StoreUnavailable
 
 FLUSH_SECONDS = 0.05

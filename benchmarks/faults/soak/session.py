@@ -19,7 +19,7 @@ import asyncpg  # type: ignore[import-untyped]
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.faults.servers import Postgres, RabbitMQ
 from benchmarks.faults.soak.evidence import CREATE_EFFECTS, DIRECTORY_VARIABLE, SELECT_EFFECTS, Effect, Item

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 import actorjobs as aj
-from actorjobs._store import open_store
+from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.faults import evidence
 from benchmarks.systems.faults import SLOTS, Config, Send

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actorjobs._model.run import RunState
-from actorjobs._store import Store
 from actorjobs._store.reports import Backlog, QueueCounts
+from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     QUEUE,
     StoreFixtures,

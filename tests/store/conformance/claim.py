@@ -13,8 +13,8 @@ import pytest
 from actorjobs._model.claims import Claim, ClaimRequest, Fence
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store import Store
 from actorjobs._store.durable.inbox import Message
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.support import (

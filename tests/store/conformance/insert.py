@@ -11,7 +11,7 @@ import pytest
 
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._model.run import Accepted, Run, RunState, new_id, new_traceparent
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, InvalidOption, PayloadInvalid
 from tests.store.conformance.support import (

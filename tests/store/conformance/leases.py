@@ -11,7 +11,7 @@ import pytest
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.support import (

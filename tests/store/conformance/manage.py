@@ -14,7 +14,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, TERMINAL, WAITING, Decision
 from actorjobs._model.run import Accepted, After, Outcome, Run, RunState, Transition
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, RunStateConflict
 from tests.store.conformance.support import (

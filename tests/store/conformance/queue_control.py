@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from actorjobs._model.run import RunState
-from actorjobs._store import Store
 from actorjobs._store.backends import mysql
 from actorjobs._store.records import QueueInfo, WorkerMetadata
+from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     JOB,
     NASTY,

@@ -10,8 +10,8 @@ import pytest
 
 from actorjobs._jobs.declare.function import job
 from actorjobs._model.run import After, ErrorInfo, HistoryEntry, Outcome, RunFilter, RunState
-from actorjobs._store import Store
 from actorjobs._store.reports import RunCounts
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption, RunNotFound
 from tests.store.conformance.support import (

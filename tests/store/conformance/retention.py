@@ -10,7 +10,7 @@ import pytest
 from actorjobs._model.claims import release_claim
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.support import (

@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 
 from actorjobs._model.run import ErrorInfo, Outcome, RunFilter, RunState
-from actorjobs._store import Store
 from actorjobs._store.admin.audit import new_audit_entry
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.reports import BacklogSample
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import HOUR, MINUTE, floor
+from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     JOB,
     OWNER,

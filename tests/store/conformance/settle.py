@@ -15,8 +15,8 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.poison import LOSS_DELAYS, POISON_THRESHOLD
 from actorjobs._model.run import Attempt, ErrorInfo, Outcome, Run, RunFilter, RunState
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import attempts
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from tests.store.conformance.support import (
     NASTY,

@@ -18,8 +18,8 @@ import pytest
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, ErrorInfo, Outcome, RunFilter, RunState
-from actorjobs._store import Store
 from actorjobs._store.reports import RunPage, WorkerInfo
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.support import (

@@ -20,8 +20,8 @@ from actorjobs._model.claims import Claim, ClaimRequest, Fence, Settlement
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.run import Accepted, Envelope, Outcome, Run, RunFilter, RunState
 from actorjobs._model.transaction import Transaction
-from actorjobs._store import Store
 from actorjobs._store.reports import WorkerInfo
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, VirtualClock
 
 JOB = "suite:job"

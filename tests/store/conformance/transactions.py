@@ -9,7 +9,7 @@ from typing import TypeAlias
 import pytest
 
 from actorjobs._model.run import Accepted
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunNotFound
 from tests.store.conformance.support import (
     EVERYTHING,

@@ -7,7 +7,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._runtime.runtime import get_store
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 
 

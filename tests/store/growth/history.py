@@ -9,8 +9,8 @@ from typing import Any
 from sqlalchemy import ColumnElement, Table, func, insert, select
 
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import batches, runs
+from actorjobs._store.store import Store
 
 AGE = timedelta(days=10)
 

@@ -9,8 +9,8 @@ import pytest
 import actorjobs as aj
 from actorjobs._admin import runs as admin
 from actorjobs._model.run import shorten_id
-from actorjobs._store import Store
 from actorjobs._store.search import pagination
+from actorjobs._store.store import Store
 from actorjobs.admin import BulkResult
 from tests.store.growth.history import add_runs
 

@@ -11,8 +11,8 @@ from sqlalchemy import Connection, text
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import dependencies
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.retention import KEEP_NOTHING
 from tests.store.conformance.support import accepted, envelope

@@ -12,10 +12,10 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import get_store
-from actorjobs._store import Store
 from actorjobs._store.purge import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Purger
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schema.tables import audit_log, backlog, batches, dependencies, limit_keys, runs, streams
+from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime

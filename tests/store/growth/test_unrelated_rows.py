@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import Connection, Engine, event, insert
 
 from actorjobs._model.run import new_id
-from actorjobs._store import Store
 from actorjobs._store.dependencies.batches import find_pending_actions
 from actorjobs._store.schema.tables import batches, dependencies, limit_keys, messages, runs, waits
+from actorjobs._store.store import Store
 from tests.store.conformance.features.dependencies import after as depending_on
 from tests.store.conformance.retention import KEEP_NOTHING, purge
 from tests.store.conformance.support import accepted, envelope

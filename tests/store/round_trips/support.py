@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.engine import make_url
 
-from actorjobs._store import Store, open_store
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 
 F = TypeVar("F", bound=Callable[..., Awaitable[None]])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from actorjobs._store import Store, open_store
+from actorjobs._store.store import Store, open_store
 from actorjobs._worker.recovery.lease import Lease
 
 

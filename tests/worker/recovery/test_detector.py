@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 import actorjobs as aj
-from actorjobs._store import Store
 from actorjobs._store.engine.workers import MAX_LEADERS
+from actorjobs._store.store import Store
 from actorjobs._worker.recovery.detector import FailureDetector, has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import LockFile, new_worker

@@ -12,7 +12,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.lease import LockState, Phase
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._worker.recovery.heartbeat import VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import LockFile, lock_directory, new_owner_id, read_lock

@@ -17,9 +17,9 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import RESULT_REJECTED
-from actorjobs._store import Store
 from actorjobs._store.schema.tables import runs, workers
 from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.store import Store
 from actorjobs._worker.maintenance.rescue import ORPHANED_AFTER_SECONDS, Reconciler, rescue, rescue_task
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.detector import FailureDetector

@@ -11,9 +11,9 @@ import pytest
 import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
-from actorjobs._store import Store
 from actorjobs._store.dependencies.graph import MAX_DEPTH
 from actorjobs._store.records import UnblockResult
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.retention import KEEP_NOTHING, purge

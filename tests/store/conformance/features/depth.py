@@ -9,7 +9,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from tests.store.conformance.features.limits import OTHER, accepted, claim_runs, for_customer, set_limits
 from tests.store.conformance.support import JOB, QUEUE, StoreFixtures, Travel, brought_to, end, envelope, taken, worker
 

@@ -16,7 +16,7 @@ from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     JOB,
     OWNER,

@@ -12,9 +12,9 @@ import pytest
 
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Run, RunState
-from actorjobs._store import Store
 from actorjobs._store.reports import ScheduleInfo, TickResult
 from actorjobs._store.schedules import build_declaration
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import UnknownSchedule
 from tests.store.conformance.support import EVERYTHING, StoreFixtures, Travel, end, envelope, take

@@ -13,7 +13,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Accepted, Envelope, Outcome, RunFilter, RunState, parse_trace_id
-from actorjobs._store import Store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, InvalidOption
 from tests.store.conformance.support import (
