@@ -15,7 +15,7 @@ from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.options.spec import check_text
-from actorjobs._model.principal import current_principal
+from actorjobs._model.principal import current_principal, principal_name
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
@@ -160,7 +160,7 @@ class Audit:
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
         await self._writer.write(
-            new_audit_entry(_principal_name(None), action, target, runs=runs, reason=reason, tenant=tenant)
+            new_audit_entry(_audited_name(), action, target, runs=runs, reason=reason, tenant=tenant)
         )
 
 
@@ -175,7 +175,7 @@ class AuditWriter:
         """Write an entry, in one commit with the entries of concurrent changes."""
         await self._write(entry)
 
-    async def record_start(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
+    async def record_start(self, action: str, target: str, **details: Any) -> None:
         """Record a change before making it.
 
         Nothing is written if the change is part of a larger operation that has its own
@@ -184,7 +184,6 @@ class AuditWriter:
         Args:
             action: The action, such as `"cancel"`.
             target: The object of the action.
-            by: The principal to record if none was set with `acting_as`.
             **details: The `runs`, `reason` and `tenant` of the entry.
 
         Raises:
@@ -192,9 +191,9 @@ class AuditWriter:
                 the change.
         """
         if not _is_suppressed.get():
-            await self.write(new_audit_entry(_principal_name(by), action, target, **details))
+            await self.write(new_audit_entry(_audited_name(), action, target, **details))
 
-    async def record_done(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
+    async def record_done(self, action: str, target: str, **details: Any) -> None:
         """Record a change that has already been made.
 
         If the entry cannot be written, it is logged instead. Raising an error would
@@ -203,15 +202,14 @@ class AuditWriter:
         Args:
             action: The action, such as `"pause"`.
             target: The object of the action.
-            by: The principal to record if none was set with `acting_as`.
             **details: The `runs`, `reason` and `tenant` of the entry.
         """
         try:
-            await self.record_start(action, target, by=by, **details)
+            await self.record_start(action, target, **details)
         except ActorJobsError as error:
             logger.error(
                 "Failed to write audit entry: principal=%a action=%s target=%a: %s",
-                _principal_name(by),
+                _audited_name(),
                 action,
                 target,
                 error,
@@ -229,7 +227,7 @@ class AuditWriter:
         if tx is None:
             await self.record_done(action, target, **details)
         else:
-            entry = new_audit_entry(_principal_name(None), action, target, **details)
+            entry = new_audit_entry(_audited_name(), action, target, **details)
             await self._entries.add_in(entry, resolve_transaction(tx))
 
     async def record_for_run(self, run: Run, action: str, suffix: str = "", **details: Any) -> None:
@@ -242,7 +240,7 @@ class AuditWriter:
             run: The run that was changed.
             action: The action, such as `"retry"`.
             suffix: Text to append to the target.
-            **details: The `by` and `reason` arguments that describe the change.
+            **details: The `reason` for the change.
         """
         if not _is_routine(action):
             await self.record_done(action, f"run {run.id} of {run.job}{suffix}", runs=1, tenant=run.tenant, **details)
@@ -267,7 +265,7 @@ class AuditWriter:
             tx: The synchronous transaction to write the entry in.
         """
         if not _is_routine("send"):
-            entry = new_audit_entry(_principal_name(None), "send", _message_target(recipient, name), runs=1)
+            entry = new_audit_entry(_audited_name(), "send", _message_target(recipient, name), runs=1)
             self._entries.add_sync(entry, resolve_transaction(tx))
 
 
@@ -297,9 +295,8 @@ def describe_criteria(where: RunFilter) -> str:
     return f"runs with {' '.join(terms)}" if terms else "all runs"
 
 
-def _principal_name(by: str | None) -> str:
-    principal = current_principal()
-    return (by or "code") if principal is None else principal.name
+def _audited_name() -> str:
+    return principal_name() or "code"
 
 
 def _is_routine(action: str) -> bool:

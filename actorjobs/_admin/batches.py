@@ -354,7 +354,7 @@ class Batches:
             runs += [run for run in adopted if isinstance(run, Run) and run.state is state]
         return [run for run in runs if await self._guard.may_read(run)], page.cursor
 
-    async def cancel(self, batch_id: str, *, reason: str | None = None, by: str | None = None) -> BatchInfo:
+    async def cancel(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Cancel a batch with its runs and nested batches.
 
         Runs that are waiting for the batch to succeed, or for its first failure, are
@@ -363,21 +363,19 @@ class Batches:
         Args:
             batch_id: The ID of the batch.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
 
         Returns:
             The batch after the change.
 
         Raises:
             RunNotFound: The batch does not exist.
-            InvalidOption: `reason` or `by` is not a string.
+            InvalidOption: `reason` is not a string.
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
-        check_strings(reason=reason, by=by)
-        await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
+        check_strings(reason=reason)
+        await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
             self._resolver.schedule_check(batch_ids=[batch_id])
@@ -385,14 +383,14 @@ class Batches:
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):
-                await self._runs.cancel(run_id, reason=dependent_reason, by=by)
+                await self._runs.cancel(run_id, reason=dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
-                await self.cancel(child_id, reason=reason, by=by)
+                await self.cancel(child_id, reason=reason)
             for group_id in (batch_id, f"then:{batch_id}"):
-                await self._runs.cancel_many(batch=group_id, reason=reason, by=by)
+                await self._runs.cancel_many(batch=group_id, reason=reason)
         return await self.get(batch_id)
 
-    async def retry(self, batch_id: str, *, reason: str | None = None, by: str | None = None) -> BatchInfo:
+    async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Retry the dead-lettered, canceled and expired runs of a batch.
 
         This includes its callbacks and unfinished nested batches. The batch then
@@ -401,26 +399,24 @@ class Batches:
         Args:
             batch_id: The ID of the batch.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
 
         Returns:
             The batch after the change.
 
         Raises:
             RunNotFound: The batch does not exist.
-            InvalidOption: `reason` or `by` is not a string.
+            InvalidOption: `reason` is not a string.
             PolicyDenied: The policy denies the `read` or `retry` action.
         """
         info = await self.get(batch_id)
         await self._guard.batch("retry", info.tenant)
-        check_strings(reason=reason, by=by)
-        await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
+        check_strings(reason=reason)
+        await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
             run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))
             plan = Plan(where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids)
             with suppress_entries():
-                await self._runs._retry_planned(plan, reason, by)
+                await self._runs._retry_planned(plan, reason)
         return await self.get(batch_id)
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:

@@ -13,10 +13,10 @@ from datetime import timedelta
 from typing import Any, TypeAlias
 
 from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
-from actorjobs._admin.filters import MIN_RATE, Criteria, has_criteria, resolve_filter
+from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, has_criteria, resolve_filter
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
-from actorjobs._model.run import Run, RunFilter, RunState
+from actorjobs._model.run import Run, RunFilter, RunState, only_name
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_integer, check_number
@@ -197,9 +197,7 @@ class Bulk:
         self._guard = services.guard
         self._clock = services.clock
 
-    async def run(
-        self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None, by: str | None = None
-    ) -> BulkResult:
+    async def run(self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None) -> BulkResult:
         """Execute the plan, skipping runs for which the policy denies `action`.
 
         Two audit entries are written. The first precedes any change, because the
@@ -213,25 +211,22 @@ class Bulk:
         """
         where = plan.where
         tally = _Tally()
-        await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+        await authorize_listing(self._guard, where)
         if plan.dry_run:
             return await self._run(action, plan, apply, tally)
         target = describe_criteria(where)
-        interruption = "stopped early"
-        await self._audit.record_start(action, target, reason=reason, by=by, tenant=where.tenant)
+        tenant = only_name(where.tenant)
+        interruption: str | None = "stopped early"
+        await self._audit.record_start(action, target, reason=reason, tenant=tenant)
         try:
             with suppress_entries():
                 result = await self._run(action, plan, apply, tally)
-            interruption = ""
+            interruption = None
             return result
         finally:
-            details: dict[str, Any] = {
-                "runs": tally.done,
-                "reason": interruption or None,
-                "by": by,
-                "tenant": where.tenant,
-            }
-            await self._audit.record_done(f"{action} finished", target, **details)
+            await self._audit.record_done(
+                f"{action} finished", target, runs=tally.done, reason=interruption, tenant=tenant
+            )
 
     def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:
         """Adapt an action that needs the runs themselves. Fetching them costs as much as most changes."""
@@ -353,10 +348,9 @@ class Bulk:
             return
         now = self._clock.monotonic()
         pause = 0.0 if plan.rate is None else started + matched / plan.rate - now
-        if not self._store.is_idle:
-            pause = max(pause, min(BUSY_PAUSE_FACTOR * (now - group_started), MAX_PAUSE_SECONDS))
-        elif self._store.has_one_writer:
-            pause = max(pause, min(PAUSE_FACTOR * (now - group_started), MAX_PAUSE_SECONDS))
+        if not self._store.is_idle or self._store.has_one_writer:
+            factor = PAUSE_FACTOR if self._store.is_idle else BUSY_PAUSE_FACTOR
+            pause = max(pause, min(factor * (now - group_started), MAX_PAUSE_SECONDS))
         if pause > 0:
             await self._clock.sleep(pause)
 

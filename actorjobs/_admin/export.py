@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from actorjobs._admin.audit import AuditWriter, describe_criteria
+from actorjobs._admin.filters import authorize_listing
 from actorjobs._engine.services import Services
-from actorjobs._model.run import Run, RunFilter
+from actorjobs._model.run import Run, RunFilter, only_name
 from actorjobs._store.store import Store
 from actorjobs._support.sequences import batched
 
@@ -24,9 +25,9 @@ async def export_runs(services: Services, audit: AuditWriter, where: RunFilter) 
     """
     store = services.store
     guard = services.guard
-    await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+    await authorize_listing(guard, where)
     # Exports are audited because they are not redacted.
-    await audit.record_start("export", describe_criteria(where), tenant=where.tenant)
+    await audit.record_start("export", describe_criteria(where), tenant=only_name(where.tenant))
     cursor = None
     while True:
         page = await store.runs.list(where, limit=BATCH_SIZE, cursor=cursor, oldest_first=True)

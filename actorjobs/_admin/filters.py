@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, cast
 
 from actorjobs._jobs.policy import Guard
-from actorjobs._model.run import RunFilter, RunState
+from actorjobs._model.run import ExactJobs, RunFilter, RunState, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, describe
 
@@ -25,17 +25,14 @@ class Criteria(TypedDict, total=False):
     """The keyword arguments that select runs in lists, counts and bulk operations.
 
     All criteria are optional, and a run must match every criterion that is given. Times
-    must be timezone-aware.
+    must be timezone-aware. An empty sequence matches no run.
 
     Attributes:
         state: A state, or a sequence of states.
-        job: A job name, which also matches the job's aliases. A trailing `*` matches a
-            prefix, as in `"mail*"`.
-        jobs: Exact job names, any of which may match.
-        queue: A queue name.
-        queues: Exact queue names, any of which may match.
-        tenant: A tenant.
-        tenants: Exact tenants, any of which may match.
+        job: A job name, or a sequence of names. A name also matches the job's aliases,
+            and a trailing `*` matches a prefix, as in `"mail*"`.
+        queue: A queue name, or a sequence of names.
+        tenant: A tenant, or a sequence of tenants.
         tag: A tag that the run must have.
         since: The earliest dispatch time, inclusive.
         until: The latest dispatch time, exclusive.
@@ -57,12 +54,9 @@ class Criteria(TypedDict, total=False):
     """
 
     state: States
-    job: str | None
-    jobs: Sequence[str] | None
-    queue: str | None
-    queues: Sequence[str] | None
-    tenant: str | None
-    tenants: Sequence[str] | None
+    job: str | Sequence[str] | None
+    queue: str | Sequence[str] | None
+    tenant: str | Sequence[str] | None
     tag: str | None
     since: datetime | None
     until: datetime | None
@@ -92,7 +86,7 @@ def run_filter(
     }
     lists: dict[str, Any] = {name: _parse_names(name, criteria.pop(name, None)) for name in _LIST_CRITERIA}
     check_strings(**criteria)
-    if criteria.get("job") == "*":
+    if "*" in (lists["job"] or ()):
         raise InvalidOption("job='*' would match every run. Use a prefix such as 'mail*', or omit job.")
     parse_search_terms(criteria.get("search"))
     for name, flag in (("replayed", replayed), ("has_journal", has_journal)):
@@ -111,17 +105,18 @@ def run_filter(
     )
 
 
-_LIST_CRITERIA = ("jobs", "queues", "tenants", "error")
+_LIST_CRITERIA = ("job", "queue", "tenant", "error")
 
 
 def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
     """Normalize one name or an iterable of names to a tuple."""
-    if value is None:
-        return None
-    is_single = isinstance(value, str) or not hasattr(value, "__iter__")
+    if value is None or isinstance(value, ExactJobs):
+        return value
+    is_single = isinstance(value, str | bytes) or not hasattr(value, "__iter__")
     names: tuple[Any, ...] = (value,) if is_single else tuple(value)
     for name in names:
-        check_strings(**{criterion: name})
+        if not isinstance(name, str):
+            raise InvalidOption(f"{criterion} must be a string or a sequence of strings, got {type(name).__name__}.")
     return names
 
 
@@ -149,13 +144,26 @@ def resolve_filter(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunF
 async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
     """Build a validated filter, raising `PolicyDenied` if listing is denied."""
     where = resolve_filter(None, criteria)
-    await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+    await authorize_listing(guard, where)
     return where
+
+
+async def authorize_listing(guard: Guard, where: RunFilter) -> None:
+    """Raise `PolicyDenied` if listing is denied. Several names require access to any name."""
+    await guard.runs(tenant=only_name(where.tenant), job=only_name(where.job), queue=only_name(where.queue))
+
+
+def select_jobs(
+    jobs: Iterable[str], criterion: str | tuple[str, ...] | None, names_of: Callable[[str], Iterable[str]]
+) -> ExactJobs:
+    """Return those of `jobs` that match a `job` criterion. `names_of` adds aliases."""
+    names, prefixes = expand_jobs(criterion, names_of)
+    return ExactJobs(job for job in jobs if criterion is None or job in names or job.startswith(prefixes))
 
 
 def has_criteria(where: RunFilter) -> bool:
     """Return whether the filter has at least one non-empty criterion."""
-    return any(getattr(where, name) not in (None, "", {}) for name in _CRITERIA)
+    return any(getattr(where, name) not in (None, "", ("",), {}) for name in _CRITERIA)
 
 
 _CRITERIA = tuple(field.name for field in fields(RunFilter))

@@ -19,6 +19,7 @@ from actorjobs._jobs.context import current_context
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.policy import Action
 from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import PAGE_SIZE, DataLocation, Kind, Search
@@ -106,7 +107,7 @@ class Privacy:
         return PersonalData(locations=list(search.locations.values()), similar=list(search.similar.values()))
 
     async def export(
-        self, *where: str, tenant: str | None = None, reason: str | None = None, by: str = "code"
+        self, *where: str, tenant: str | None = None, reason: str | None = None
     ) -> AsyncIterator[dict[str, Any]]:
         """Export a data subject's data, and record the export in the audit log.
 
@@ -116,8 +117,6 @@ class Privacy:
             *where: One or more conditions that identify the data subject.
             tenant: Search only the data of this tenant.
             reason: An explanation for the audit log, such as a ticket number.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
 
         Yields:
             One dictionary per record, with the fields of `DataLocation` and `texts`, a
@@ -125,13 +124,13 @@ class Privacy:
             for a run also has the keys described in `Runs.export`.
 
         Raises:
-            InvalidOption: An argument is invalid, or `reason` or `by` identifies the
-                subject.
+            InvalidOption: An argument is invalid, or `reason` or the name passed to
+                `acting_as` identifies the subject.
             PolicyDenied: The policy denies the `read` action.
             EncryptionKeyMissing: A stored value cannot be decrypted for the search.
         """
-        search = await self._search(_parse_subject(where, reason, by), tenant, "read")
-        await self._record_audit_entry("privacy export", search, reason, by)
+        search = await self._search(_parse_subject(where, reason), tenant, "read")
+        await self._record_audit_entry("privacy export", search, reason)
         for location in search.locations.values():
             texts = [pair for pair in await self._store.privacy.texts(location) if pair[0] in location.found_in]
             with suppress(RunNotFound):  # The run was deleted after the search.
@@ -148,14 +147,13 @@ class Privacy:
         confirm: bool = False,
         tenant: str | None = None,
         reason: str | None = None,
-        by: str = "code",
         wait: float = WAIT_SECONDS,
     ) -> PersonalData:
         """Erase a data subject's data, or preview the erasure.
 
         This deletes the subject's runs, messages and schedules, and removes the subject
         from all other records. Running runs are canceled first. The audit log records
-        `by`, `reason` and the number of runs found, but not the subject's values.
+        the principal, `reason` and the number of runs, but not the subject's values.
 
         A durable run that is waiting for an erased run gets `RunFailed`. If it has
         already received that run's result, it is dead-lettered when it next resumes,
@@ -167,8 +165,6 @@ class Privacy:
             confirm: Must be `True` to erase anything. Otherwise, the method only
                 returns what it would erase.
             reason: An explanation for the audit log, such as a ticket number.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             wait: The total time to wait for canceled runs to finish, from 0 to 86,400
                 seconds.
 
@@ -177,21 +173,21 @@ class Privacy:
             incomplete. Resolve the errors and call the method again.
 
         Raises:
-            InvalidOption: An argument is invalid, or `reason` or `by` identifies the
-                subject.
+            InvalidOption: An argument is invalid, or `reason` or the name passed to
+                `acting_as` identifies the subject.
             PolicyDenied: The policy denies the `read` or `delete` action.
             EncryptionKeyMissing: A stored value cannot be decrypted for the search.
             StoreUnavailable: The store is unavailable. Call the method again to finish.
         """
         check_number(wait, "wait", low=0, high=86400)
-        subject = _parse_subject(where, reason, by)
+        subject = _parse_subject(where, reason)
         search = await self._search(subject, tenant, "delete")
         locations = dict(search.locations)
         similar = list(search.similar.values())
         if confirm is not True:
             return PersonalData(locations=list(locations.values()), similar=similar)
         # Write the audit entry first, so that nothing is erased without a record.
-        await self._record_audit_entry("privacy erase", search, reason, by)
+        await self._record_audit_entry("privacy erase", search, reason)
         errors: list[str | None] = []
         for rounds_left in reversed(range(MAX_ROUNDS)):
             running = await self._erase(search)
@@ -239,11 +235,11 @@ class Privacy:
                     await self._guard.run(required, run)
         return search
 
-    async def _record_audit_entry(self, action: str, search: Search, reason: str | None, by: str) -> None:
+    async def _record_audit_entry(self, action: str, search: Search, reason: str | None) -> None:
         target = f"data subject, by {search.subject.names}"
         runs = len(_select(search, "run"))
         tenant = None if search.subject.appears_in(search.tenant or "") else search.tenant
-        await self._audit.record_start(action, target, by=by, tenant=tenant, runs=runs, reason=reason)
+        await self._audit.record_start(action, target, tenant=tenant, runs=runs, reason=reason)
 
     async def _erase(self, search: Search) -> list[str]:
         """Erase all matches except audit entries.
@@ -298,15 +294,18 @@ class Privacy:
         ]
 
 
-def _parse_subject(where: Sequence[str], reason: str | None, by: str) -> DataSubject:
-    check_strings(reason=reason, by=by)
+def _parse_subject(where: Sequence[str], reason: str | None) -> DataSubject:
+    check_strings(reason=reason)
     subject = DataSubject(where)
+    principal = current_principal()
+    # Only application code chooses its principal. An operator cannot pass another name.
+    name = principal.name if principal is not None and principal.via == "code" else ""
     if any(
         subject.appears_in(text, is_key=True) or subject.may_appear_in(text, only_distinct=True)
-        for text in (reason or "", by)
+        for text in (reason or "", name)
     ):
         raise InvalidOption(
-            "reason and by are kept in the audit log, so they must not identify the data subject. "
+            "The reason and the principal are kept in the audit log, so they must not identify the data subject. "
             "Use a ticket number instead."
         )
     return subject

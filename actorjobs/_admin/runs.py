@@ -49,6 +49,7 @@ from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.logs import LogLine
+from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
     Accepted,
@@ -234,30 +235,13 @@ class Runs:
 
         return await (filter_page(load, keep, limit, cursor) if self._guard.is_enabled else load(limit, cursor))
 
-    async def count_by_state(self, **criteria: Unpack[Criteria]) -> Mapping[RunState, int]:
-        """Count the matching runs in each state.
-
-        Args:
-            **criteria: The filter criteria. See `Criteria`.
-
-        Returns:
-            The exact count for each of the eight states, including those with no runs.
-
-        Raises:
-            InvalidOption: A criterion is unknown or invalid.
-            PolicyDenied: The policy does not allow listing these runs.
-        """
-        return await self._store.runs.count_by_state(await authorize_filter(self._guard, criteria))
-
     async def counts(self, *, search_seconds: float | None = None, **criteria: Unpack[Criteria]) -> RunCounts:
         """Count the matching runs by state, queue, job and tenant.
 
-        This is intended for filter menus. It counts at most the newest 20,000 runs, and
-        stops earlier if it reaches the time limit.
-
         Args:
-            search_seconds: The approximate time limit, from 0 to 60 seconds. Defaults
-                to 1 second.
+            search_seconds: An approximate time limit, from 0 to 60 seconds. With a limit,
+                at most the newest 20,000 runs are counted, and states without runs are
+                omitted. By default, all matching runs are counted.
             **criteria: The filter criteria. See `Criteria`.
 
         Returns:
@@ -268,9 +252,10 @@ class Runs:
             PolicyDenied: The policy does not allow listing these runs.
         """
         _check_search_seconds(search_seconds)
-        return await self._store.runs.counts(
-            await authorize_filter(self._guard, criteria), limit=MAX_COUNTED_RUNS, seconds=search_seconds
-        )
+        where = await authorize_filter(self._guard, criteria)
+        if search_seconds is None:
+            return await self._store.runs.count_all(where)
+        return await self._store.runs.counts(where, limit=MAX_COUNTED_RUNS, seconds=search_seconds)
 
     async def find(self, short_id: str) -> str:
         """Resolve a short ID to a full run ID.
@@ -416,7 +401,6 @@ class Runs:
         run_id: str,
         *,
         reason: str | None = None,
-        by: str | None = None,
         children: bool = False,
         force: bool = False,
     ) -> Run:
@@ -431,8 +415,6 @@ class Runs:
         Args:
             run_id: The ID of the run.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             children: Whether to also cancel the runs that it has dispatched so far, at
                 any depth. Runs that it dispatches while compensating are not canceled.
             force: Whether to stop a durable run without letting it compensate, even in
@@ -444,12 +426,12 @@ class Runs:
             The run after the change.
 
         Raises:
-            InvalidOption: `reason` or `by` is not a string.
+            InvalidOption: `reason` is not a string.
             RunNotFound: The run does not exist.
             PolicyDenied: The policy denies the `cancel` action on the run or on one of
                 its children. Nothing is canceled.
         """
-        check_strings(reason=reason, by=by)
+        check_strings(reason=reason)
         before = await self._store.runs.get(run_id)
         await self._guard.run("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
@@ -458,23 +440,23 @@ class Runs:
             for child in await self._store.runs.get_each(group):
                 if isinstance(child, Run):
                     await self._guard.run("cancel", child)
-        run = (await self._cancel([before.id], reason, by, force=force, single=True)).get(before.id)
+        run = (await self._cancel([before.id], reason, force=force, single=True)).get(before.id)
         if isinstance(run, Run):
-            await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason, by=by)
+            await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason)
         for group in groups:
-            count = len(await self._cancel(group, reason, by, force=force))
+            count = len(await self._cancel(group, reason, force=force))
             target = f"the children of run {before.id} of {before.job}"
-            await self._audit.record_done("cancel", target, runs=count, reason=reason, by=by, tenant=before.tenant)
+            await self._audit.record_done("cancel", target, runs=count, reason=reason, tenant=before.tenant)
         return run if isinstance(run, Run) else await self._store.runs.get(run_id)
 
     async def _cancel(
-        self, run_ids: Sequence[str], reason: str | None, by: str | None, *, force: bool, single: bool = False
+        self, run_ids: Sequence[str], reason: str | None, *, force: bool, single: bool = False
     ) -> Mapping[str, Run | RunSummary]:
         """Cancel runs, and return those that have changed, by ID."""
-        changed = await self._store.runs.cancel_many(run_ids, reason, by, force=force, single=single)
+        changed = await self._store.runs.cancel_many(run_ids, reason, principal_name(), force=force, single=single)
         for run in changed.values():
             event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
-            self._events.run_changed(event, run, reason=reason, by=by, force=force or None)
+            self._events.run_changed(event, run, reason=reason, by=principal_name(), force=force or None)
         return changed
 
     async def cancel_many(
@@ -483,7 +465,6 @@ class Runs:
         /,
         *,
         reason: str | None = None,
-        by: str | None = None,
         force: bool = False,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
@@ -495,8 +476,6 @@ class Runs:
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             force: Whether to stop durable runs without letting them compensate, and to
                 release the keys of runs whose threads are still running.
             **options: The filter criteria and the options of the operation, such as
@@ -513,15 +492,15 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        check_strings(reason=reason, by=by)
+        check_strings(reason=reason)
         unfinished = frozenset(RunState) - TERMINAL
         plan = build_plan(filter, options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
 
         async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
-            changed = await self._cancel(run_ids, reason, by, force=force)
+            changed = await self._cancel(run_ids, reason, force=force)
             return [run_id in changed for run_id in run_ids]
 
-        return await self._bulk.run("cancel", plan, apply, reason=reason, by=by)
+        return await self._bulk.run("cancel", plan, apply, reason=reason)
 
     async def replay(
         self,
@@ -686,7 +665,6 @@ class Runs:
         /,
         *,
         reason: str | None = None,
-        by: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
         """Retry all matching runs, oldest first.
@@ -699,8 +677,6 @@ class Runs:
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 
@@ -715,20 +691,20 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        check_strings(reason=reason, by=by)
+        check_strings(reason=reason)
         plan = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
-        return await self._retry_planned(plan, reason, by)
+        return await self._retry_planned(plan, reason)
 
-    async def _retry_planned(self, plan: Plan, reason: str | None, by: str | None) -> BulkResult:
+    async def _retry_planned(self, plan: Plan, reason: str | None) -> BulkResult:
         async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
-            results = await self._store.runs.reopen_many(run_ids, reason, by)
+            results = await self._store.runs.reopen_many(run_ids, reason, principal_name())
             for run in results:
                 if isinstance(run, Run):
-                    self._events.run_changed("reopened", run, reason=reason, by=by)
+                    self._events.run_changed("reopened", run, reason=reason, by=principal_name())
             return [result if isinstance(result, Exception) else result is not None for result in results]
 
         async with self._hold_batch(plan.where.batch):
-            return await self._bulk.run("retry", replace(plan, apply_in_order=apply), apply, reason=reason, by=by)
+            return await self._bulk.run("retry", replace(plan, apply_in_order=apply), apply, reason=reason)
 
     @asynccontextmanager
     async def _hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
@@ -762,7 +738,6 @@ class Runs:
         run_id: str,
         *,
         reason: str | None = None,
-        by: str | None = None,
         from_step: str | None = None,
         force: bool = False,
     ) -> Run:
@@ -779,8 +754,6 @@ class Runs:
         Args:
             run_id: The ID of the run.
             reason: An explanation to record with the change.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             from_step: The step to restart from. That step and all later steps are
                 executed again.
             force: Whether to retry from `from_step` even though the run may have
@@ -799,15 +772,15 @@ class Runs:
             InvalidOption: An argument is invalid, or the run has no step `from_step`.
             PolicyDenied: The policy denies the `retry` action.
         """
-        check_strings(reason=reason, by=by)
+        check_strings(reason=reason)
         if force and from_step is None:
             raise InvalidOption("A forced retry requires the step to restart from. Pass from_step, or --from-step.")
         await self._check_allowed("retry", run_id)
         await self._check_step(run_id, from_step)
-        run = await self._store.runs.reopen(run_id, reason, by, from_step, force=force)
-        self._events.run_changed("reopened", run, reason=reason, by=by)
+        run = await self._store.runs.reopen(run_id, reason, principal_name(), from_step, force=force)
+        self._events.run_changed("reopened", run, reason=reason, by=principal_name())
         suffix = f" from step {from_step!r} by force" if force else ""
-        await self._audit.record_for_run(run, "retry", suffix, reason=reason, by=by)
+        await self._audit.record_for_run(run, "retry", suffix, reason=reason)
         return run
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
@@ -819,7 +792,7 @@ class Runs:
                 f"Use `actorjobs runs show {run_id}` to list its steps."
             )
 
-    async def reschedule(self, run_id: str, run_at: datetime, *, by: str | None = None) -> Run:
+    async def reschedule(self, run_id: str, run_at: datetime) -> Run:
         """Change when a waiting run is due.
 
         A blocked run stops waiting for its dependencies, and a durable run's step
@@ -829,8 +802,6 @@ class Runs:
         Args:
             run_id: The ID of the run.
             run_at: The new due time, with a time zone. A time in the past means now.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
 
         Returns:
             The run after the change.
@@ -843,7 +814,6 @@ class Runs:
             DuplicateRun: The run was blocked, and another run holds its unique key.
             PolicyDenied: The policy denies the `reschedule` action.
         """
-        check_strings(by=by)
         due = to_utc("run_at", run_at)
         if due is None:
             raise InvalidOption(
@@ -851,9 +821,9 @@ class Runs:
             )
         await self._check_allowed("reschedule", run_id)
         await self._check_deadline(await self._store.runs.get(run_id), due)
-        run = await self._store.runs.reschedule(run_id, due, by)
-        self._events.run_changed("rescheduled", run, by=by)
-        await self._audit.record_for_run(run, "reschedule", f" to {due.isoformat()}", by=by)
+        run = await self._store.runs.reschedule(run_id, due, principal_name())
+        self._events.run_changed("rescheduled", run, by=principal_name())
+        await self._audit.record_for_run(run, "reschedule", f" to {due.isoformat()}")
         return run
 
     async def _check_deadline(self, run: Run, due: datetime | None) -> None:
@@ -869,7 +839,6 @@ class Runs:
         /,
         *,
         run_at: datetime | None = None,
-        by: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
         """Change when all matching waiting runs are due, oldest first.
@@ -880,8 +849,6 @@ class Runs:
         Args:
             filter: The runs to select, as an alternative to keyword criteria.
             run_at: The new due time, with a time zone. Defaults to now.
-            by: The name to record as the principal. In the audit log, a name set with
-                `acting_as` takes precedence.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 
@@ -896,7 +863,6 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        check_strings(by=by)
         due = to_utc("run_at", run_at)
         plan = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
 
@@ -908,13 +874,15 @@ class Runs:
                 except (InvalidOption, RunNotFound) as error:
                     results[run.id] = error
             run_ids = [run.id for run in group if run.id not in results]
-            for run_id, result in zip(run_ids, await self._store.runs.reschedule_many(run_ids, due, by), strict=True):
+            for run_id, result in zip(
+                run_ids, await self._store.runs.reschedule_many(run_ids, due, principal_name()), strict=True
+            ):
                 results[run_id] = result if isinstance(result, Exception) else result is not None
                 if isinstance(result, Run):
-                    self._events.run_changed("rescheduled", result, by=by)
+                    self._events.run_changed("rescheduled", result, by=principal_name())
             return [results[run.id] for run in group]
 
-        return await self._bulk.run("reschedule", plan, self._bulk.with_runs(plan, apply), by=by)
+        return await self._bulk.run("reschedule", plan, self._bulk.with_runs(plan, apply))
 
     async def send(
         self,
@@ -1276,9 +1244,9 @@ class Runs:
         self,
         *,
         state: States = None,
-        job: str | None = None,
-        queue: str | None = None,
-        tenant: str | None = None,
+        job: str | Sequence[str] | None = None,
+        queue: str | Sequence[str] | None = None,
+        tenant: str | Sequence[str] | None = None,
         since: datetime | None = None,
         on_skipped: Callable[[int], object] = lambda count: None,
     ) -> AsyncIterator[Change]:
@@ -1290,9 +1258,9 @@ class Runs:
 
         Args:
             state: Report only changes that leave a run in one of these states.
-            job: Report only this job. A trailing `*` matches a prefix.
-            queue: Report only this queue.
-            tenant: Report only this tenant.
+            job: Report only this job, or these jobs. A trailing `*` matches a prefix.
+            queue: Report only this queue, or these queues.
+            tenant: Report only this tenant, or these tenants.
             since: The time to start from, with a time zone. Defaults to now.
             on_skipped: Called with the number of skipped runs when more than 500 runs
                 have changed since the previous poll.

@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, TypeAlias
 
+from actorjobs._admin.filters import authorize_listing, select_jobs
 from actorjobs._engine.services import Services
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import HistoryEntry, RunFilter
+from actorjobs._model.run import HistoryEntry, RunFilter, as_names
 from actorjobs._store.records import RunSummary
 from actorjobs.errors import RunNotFound
 
@@ -76,7 +77,7 @@ class Tail:
     async def changes(self, since: datetime | None) -> AsyncIterator[Change]:
         """Yield changes forever, starting at `since` or now. Each poll is sorted."""
         where = self._where
-        await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+        await authorize_listing(self._guard, where)
         if since is None:
             since = await self._store.now()
             await self._poll()
@@ -107,13 +108,10 @@ class Tail:
         ]
 
     def _matches(self, summary: RunSummary) -> bool:
-        job = self._where.job
-        if job is not None and job.endswith("*"):
-            job = summary.job if summary.job.startswith(job[:-1]) else job
-        elif job is not None and summary.job in self._store.jobs.names(job):
-            job = summary.job
-        pairs = ((job, summary.job), (self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
-        return all(expected is None or expected == actual for expected, actual in pairs)
+        if not select_jobs([summary.job], self._where.job, self._store.jobs.names):
+            return False
+        pairs = ((self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
+        return all(expected is None or actual in as_names(expected) for expected, actual in pairs)
 
     async def _load_changes(self, summary: RunSummary, since: datetime) -> list[Change]:
         """Load the run's history entries that have not been reported yet."""

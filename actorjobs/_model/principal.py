@@ -28,12 +28,19 @@ def current_principal() -> Principal | None:
     return _principal.get()
 
 
+def principal_name() -> str | None:
+    """Return the name set by `acting_as`, or `None` outside such a block."""
+    principal = _principal.get()
+    return None if principal is None else principal.name
+
+
 @contextmanager
 def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
-    """Attribute the changes made in a block to a principal in the audit log.
+    """Attribute the changes made in a block to a principal.
 
-    Tasks started in the block inherit the principal. Changes made outside such a block
-    are attributed to "code".
+    The name appears in the audit log, and in the history of the runs that the block
+    cancels, retries, or reschedules. Tasks started in the block inherit the principal.
+    The audit log attributes changes made outside such a block to "code".
 
     Args:
         name: The name of the user or service.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -562,16 +562,14 @@ class Accepted:
 class RunFilter:
     """Criteria for listing or counting runs.
 
-    A run must match every criterion that is not `None`.
+    A run must match every criterion that is not `None`. An empty tuple matches nothing.
 
     Attributes:
         state: The states to include.
-        job: A job name, or a prefix followed by `*`, such as `email*`.
-        jobs: The exact job names to include.
-        queue: A queue name.
-        queues: The queue names to include.
-        tenant: A tenant.
-        tenants: The tenants to include.
+        job: One or more job names, which also match their aliases. A trailing `*`
+            matches a prefix, as in `email*`.
+        queue: One or more queue names.
+        tenant: One or more tenants.
         tag: A tag that the run must have.
         since: The lower bound for `inserted_at`.
         until: The upper bound for `inserted_at`.
@@ -590,12 +588,9 @@ class RunFilter:
     """
 
     state: tuple[RunState, ...] | None = None
-    job: str | None = None
-    jobs: tuple[str, ...] | None = None
-    queue: str | None = None
-    queues: tuple[str, ...] | None = None
-    tenant: str | None = None
-    tenants: tuple[str, ...] | None = None
+    job: str | tuple[str, ...] | None = None
+    queue: str | tuple[str, ...] | None = None
+    tenant: str | tuple[str, ...] | None = None
     tag: str | None = None
     since: datetime | None = None
     until: datetime | None = None
@@ -609,6 +604,34 @@ class RunFilter:
     worker: str | None = None
     idempotency_key: str | None = None
     payload: Mapping[str, str] | None = None
+
+
+class ExactJobs(tuple[str, ...]):
+    """A `job` criterion that matches neither aliases nor prefixes, as access checks require."""
+
+    __slots__ = ()
+
+
+def as_names(criterion: str | tuple[str, ...] | None) -> tuple[str, ...]:
+    """Return the names in a `job`, `queue` or `tenant` criterion."""
+    return (criterion,) if isinstance(criterion, str) else criterion or ()
+
+
+def only_name(criterion: str | tuple[str, ...] | None) -> str | None:
+    """Return the name in a criterion that has exactly one, otherwise `None`."""
+    names = as_names(criterion)
+    return names[0] if len(names) == 1 else None
+
+
+def expand_jobs(
+    criterion: str | tuple[str, ...] | None, names_of: Callable[[str], Iterable[str]]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the names and the prefixes that a `job` criterion matches. `names_of` adds aliases."""
+    if isinstance(criterion, ExactJobs):
+        return criterion, ()
+    jobs = as_names(criterion)
+    names = dict.fromkeys(name for job in jobs if not job.endswith("*") for name in names_of(job))
+    return tuple(names), tuple(job[:-1] for job in jobs if job.endswith("*"))
 
 
 class BatchState(StrEnum):

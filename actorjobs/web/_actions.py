@@ -74,18 +74,18 @@ def require_edit_permission(ctx: RequestContext) -> None:
         require(ctx.user, permission)
 
 
-def _bind_action(runs: Runs, action: str, *, by: str, reason: str | None, run_at: datetime | None) -> RunAction:
+def _bind_action(runs: Runs, action: str, *, reason: str | None, run_at: datetime | None) -> RunAction:
     """Return a function that applies the action to one run."""
     functions: dict[str, RunAction] = {
-        "cancel": lambda run_id: runs.cancel(run_id, reason=reason, by=by),
-        "retry": lambda run_id: runs.retry(run_id, reason=reason, by=by),
+        "cancel": lambda run_id: runs.cancel(run_id, reason=reason),
+        "retry": lambda run_id: runs.retry(run_id, reason=reason),
         "replay": lambda run_id: dispatch_replay(runs, run_id, reason=reason),
         "delete": runs.delete,
     }
     if action == "reschedule":
         if run_at is None:
             raise InvalidOption("Rescheduling requires a time, such as 2026-01-31T12:00Z, or a delay, such as 5m.")
-        return lambda run_id: runs.reschedule(run_id, run_at, by=by)
+        return lambda run_id: runs.reschedule(run_id, run_at)
     return functions[action]
 
 
@@ -124,10 +124,10 @@ async def apply_action(
     if action == "cancel":
         if children:
             await _check_descendants(ctx, run)
-        return await ctx.runtime.runs.cancel(run.id, reason=reason, by=ctx.user.name, children=children, force=force)
+        return await ctx.runtime.runs.cancel(run.id, reason=reason, children=children, force=force)
     if children or force:
         raise InvalidOption(f"children and force apply only to cancel, not to {action}.")
-    apply = _bind_action(ctx.runtime.runs, action, by=ctx.user.name, reason=reason, run_at=parse_due_time(at))
+    apply = _bind_action(ctx.runtime.runs, action, reason=reason, run_at=parse_due_time(at))
     return await apply(run.id)
 
 
@@ -182,12 +182,11 @@ async def start_operation(
     else:
         target = describe_criteria(resolve_filter(None, criteria))
     runs = ctx.runtime.runs
-    principal = ctx.user.name
-    apply = _bind_action(runs, action, by=principal, reason=reason, run_at=run_at)
+    apply = _bind_action(runs, action, reason=reason, run_at=run_at)
 
     async def work(on_progress: Callable[[int, int], object]) -> BulkResult:
         if criteria is not None:
-            apply_to_matching = _bind_bulk_action(runs, action, by=principal, reason=reason, run_at=run_at)
+            apply_to_matching = _bind_bulk_action(runs, action, reason=reason, run_at=run_at)
             return await apply_to_matching(**_restrict_states(action, criteria), rate=rate, on_progress=on_progress)
         eligible_ids = await get_store(ctx.runtime).runs.sort_by_position(ids)
         if action == "replay":
@@ -201,14 +200,14 @@ async def start_operation(
 
 
 def _bind_bulk_action(
-    runs: Runs, action: str, *, by: str | None = None, reason: str | None = None, run_at: datetime | None = None
+    runs: Runs, action: str, *, reason: str | None = None, run_at: datetime | None = None
 ) -> Callable[..., Awaitable[BulkResult]]:
     """Return a function that applies the action to all runs that match its criteria."""
     functions: dict[str, Callable[..., Awaitable[BulkResult]]] = {
-        "cancel": partial(runs.cancel_many, by=by, reason=reason),
-        "retry": partial(runs.retry_many, by=by, reason=reason),
+        "cancel": partial(runs.cancel_many, reason=reason),
+        "retry": partial(runs.retry_many, reason=reason),
         "replay": partial(runs.replay_many, reason=reason),
-        "reschedule": partial(runs.reschedule_many, by=by, run_at=run_at),
+        "reschedule": partial(runs.reschedule_many, run_at=run_at),
         "delete": runs.delete_many,
     }
     return functions[action]

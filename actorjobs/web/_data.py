@@ -94,6 +94,10 @@ class Queries:
 
         return await self._cache.recent("workers", load)
 
+    def job_names(self, job: str) -> Sequence[str]:
+        """Return every name under which a job's runs may be stored."""
+        return get_store(self._runtime).jobs.names(job)
+
     async def job_labels(self) -> JobLabels:
         """Return the titles and display fields of the jobs."""
         return JobLabels(self._runtime, await self.workers())

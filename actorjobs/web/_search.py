@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
-from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter
+from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter, select_jobs
 from actorjobs._model.run import is_run_id, is_short_id
 from actorjobs._store.reports import ErrorGroup, RunCounts
 from actorjobs._store.search.error_groups import MAX_GROUPS
@@ -71,7 +71,7 @@ class RunSearch:
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
         await self._check_searchable(criteria.get("payload", ()))
-        return get_scope(self._user).restrict(**criteria)
+        return get_scope(self._user).restrict(self._data.job_names, **criteria)
 
     async def counts(self, text: str) -> RunCounts:
         """Count the newest matching runs by state, queue, job and tenant."""
@@ -100,8 +100,8 @@ class RunSearch:
                 "A bulk action cannot match objects or lists. Match a single value, such as payload.order.id:1042."
             )
         if "payload" in criteria:
-            criteria["jobs"] = self._redactors.visible_jobs  # The search results are limited to the same jobs.
-            criteria = get_scope(self._user).restrict(**criteria)
+            # The search results are limited to the same jobs.
+            criteria["job"] = select_jobs(self._redactors.visible_jobs, criteria.get("job"), self._data.job_names)
         # The scope does not count as a criterion: an empty search selects every run in it.
         if not everything and not has_criteria(resolve_filter(None, parse_search(text))):
             raise InvalidOption(

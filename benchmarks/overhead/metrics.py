@@ -44,7 +44,7 @@ async def measure(runs: int, store: str, reader: InMemoryMetricReader | None) ->
             if reader is not None and time.monotonic() % 1 < 0.05:
                 reader.get_metrics_data()
         cpu_seconds = time.process_time() - started_at
-        succeeded = (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED]
+        succeeded = (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED]
         assert succeeded == runs, succeeded
     return cpu_seconds / runs * 1e6
 

@@ -108,10 +108,11 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
         )
         oldest = (await runtime._session.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
         await timed("find the oldest run by short ID", lambda: runtime.runs.find(shorten_id(oldest)))
-        await timed("counts", runtime.runs.counts)
-        await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
-        await timed("count_by_state", runtime.runs.count_by_state)
-        await timed("count_by_state, job=bench:rare", lambda: runtime.runs.count_by_state(job="bench:rare"))
+        await timed("counts", lambda: runtime.runs.counts(search_seconds=1))
+        await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare", search_seconds=1))
+        count_by_state = runtime._session.store.runs.count_by_state
+        await timed("runs count", lambda: count_by_state(aj.RunFilter()))
+        await timed("runs count, job=bench:rare", lambda: count_by_state(aj.RunFilter(job="bench:rare")))
         await timed("queues.list", runtime.queues.list)
         await measure_pages(runtime)
 

@@ -37,7 +37,8 @@ async def test_each_change_from_code_is_audited_once(every_url: str) -> None:
         await runs.reschedule(run.id, later)
         await run.cancel(reason="a mistake")
         await run.cancel()  # This is a no-op.
-        await runs.retry(run.id, by="bob")
+        with aj.acting_as("bob"):
+            await runs.retry(run.id)
         with pytest.raises(aj.RunStateConflict):
             await runs.retry(run.id)
         with aj.acting_as("ann"):
@@ -216,3 +217,20 @@ async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) ->
 
         await becomes(is_purged)
         assert await audit_entries(runtime) == [("new", "it")]
+
+
+def test_principal_reaches_the_history_from_synchronous_code(sqlite_url: str) -> None:
+    async def change_run() -> list[tuple[str, str | None]]:
+        runs = runtime.runs
+        async with runtime.batch("mails") as batch:
+            run = await batch.dispatch(mail, EMAIL)
+        await runs.reschedule(run.id, datetime(2100, 1, 1, tzinfo=UTC))
+        await run.cancel()
+        await runs.retry(run.id)
+        await runs.reschedule_many(state="scheduled")
+        await runtime.batches.cancel(batch.id)
+        await runtime.batches.retry(batch.id)
+        return [(entry.event, entry.detail.get("by")) for entry in (await runs.history(run.id))[1:]]
+
+    with aj.Runtime(store=sqlite_url, jobs=[mail]).client_sync() as runtime, aj.acting_as("ann"):
+        assert runtime.run_sync(change_run) == [("rescheduled", "ann"), ("canceled", "ann"), ("reopened", "ann")] * 2

@@ -51,9 +51,10 @@ async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -
         others = await dispatch_runs(runtime, 3)
         preview = await runtime.runs.cancel_many(tag="import", dry_run=True)
         assert preview == BulkResult(matched=20)
-        result = await runtime.runs.cancel_many(
-            aj.RunFilter(tag="import"), reason="wrong file", by="ann", on_progress=lambda *step: progress.append(step)
-        )
+        with aj.acting_as("ann"):
+            result = await runtime.runs.cancel_many(
+                aj.RunFilter(tag="import"), reason="wrong file", on_progress=lambda *step: progress.append(step)
+            )
         assert result == BulkResult(matched=20, done=20)
         assert progress == [(7, 20), (14, 20), (20, 20)]
         assert await runtime.runs.cancel_many(tag="import") == BulkResult(matched=0)
@@ -88,7 +89,7 @@ async def test_deletes_finished_runs_and_waiting_runs_only_on_request(make_runti
 async def test_cancels_running_runs_and_notifies_waiters(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many, queues={"many": 2}) as runtime:
         handles = [await many.dispatch(Work(n=60)) for _ in range(4)]
-        while (await runtime.runs.count_by_state())[aj.RunState.RUNNING] < 2:
+        while (await runtime.runs.counts()).states[aj.RunState.RUNNING] < 2:
             await asyncio.sleep(0.01)
         assert (await runtime.runs.cancel_many(job="test:many")).done == 4
         for handle in handles:
@@ -103,7 +104,7 @@ async def test_respects_rate_and_limit(make_runtime: MakeRuntime) -> None:
         started_at = time.monotonic()
         assert (await runtime.runs.cancel_many(queue="many", rate=20, limit=14)).done == 14
         assert time.monotonic() - started_at > 0.3
-        assert (await runtime.runs.count_by_state())[aj.RunState.CANCELED] == 14
+        assert (await runtime.runs.counts()).states[aj.RunState.CANCELED] == 14
         assert (await runtime.runs.cancel_many(queue="many", limit=5, dry_run=True)).matched == 5
         async with asyncio.timeout(60):  # There is no pause after the last run.
             assert (await runtime.runs.cancel_many(queue="many", rate=0.01, limit=1)).done == 1
@@ -118,7 +119,7 @@ async def test_replays_dead_letters_but_not_their_replays(make_runtime: MakeRunt
                 await handle.result(timeout=60)
         result = await runtime.runs.replay_many(job="test:many", reason="again")
         assert result == BulkResult(matched=9, done=9)
-        while (await runtime.runs.count_by_state())[aj.RunState.DEAD_LETTERED] < 18:
+        while (await runtime.runs.counts()).states[aj.RunState.DEAD_LETTERED] < 18:
             await asyncio.sleep(0.02)
         replays = [run for run in await runtime.runs.list() if run.replay_of is not None]
         assert sorted(str(run.replay_of) for run in replays) == sorted(handle.id for handle in dead)
@@ -135,7 +136,8 @@ async def test_retried_runs_are_requeued_and_executed(make_runtime: MakeRuntime)
     async with make_runtime(many) as runtime:
         ids = await dispatch_runs(runtime, 9, delay=3600)
         await runtime.runs.cancel_many(job="test:many")
-        assert (await runtime.runs.retry_many(state="canceled", by="ann")).done == 9
+        with aj.acting_as("ann"):
+            assert (await runtime.runs.retry_many(state="canceled")).done == 9
         await runtime.runs.reschedule_many(state="scheduled")
         for run_id in ids:
             assert (await runtime.runs.wait(run_id, timeout=60)).state is aj.RunState.SUCCEEDED
@@ -159,7 +161,8 @@ async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: Make
         await runtime.queues.pause("many")
         customer: Any = {"payload": {"customer_id": "7"}}
         assert await runtime.runs.reschedule_many(**customer, dry_run=True) == BulkResult(matched=9)
-        assert (await runtime.runs.reschedule_many(**customer, by="ann")).done == 9
+        with aj.acting_as("ann"):
+            assert (await runtime.runs.reschedule_many(**customer)).done == 9
         assert (await runtime.runs.explain(customer_runs[0].id)).status == "paused"
         await runtime.queues.resume("many")
         for run in customer_runs:
@@ -175,7 +178,7 @@ async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: Make
 
 
 async def are_retrying(runtime: aj.Runtime, number: int) -> bool:
-    return (await runtime.runs.count_by_state())[aj.RunState.RETRYING] == number
+    return (await runtime.runs.counts()).states[aj.RunState.RETRYING] == number
 
 
 async def test_reschedule_skips_blocked_runs(make_runtime: MakeRuntime) -> None:
@@ -259,13 +262,14 @@ async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
         ({"job": "x", "rate": True}, "rate"),
         ({"job": "x", "rate": "2"}, "rate"),
         ({"job": "x", "limit": 0}, "limit"),
+        ({"job": ["x", "*"]}, "would match every run"),
+        ({"tenant": [None]}, "tenant must be a string or a sequence"),
         ({"job": "x", "limit": 1.5}, "limit"),
         ({"job": "x", "dry_run": 1}, "dry_run must be True or False"),
         ({"job": "x", "dry_run": None}, "dry_run must be True or False"),
         ({"everything": "no"}, "everything must be True or False"),
         ({"job": "x", "on_progress": 5}, "on_progress must be a function"),
         ({"job": "x", "reason": 5}, "reason must be a string"),
-        ({"job": "x", "by": b"ann"}, "by must be a string"),
         ({"since": datetime(2026, 1, 1)}, "time zone"),  # noqa: DTZ001
     ],
 )
@@ -279,7 +283,7 @@ async def test_rejects_invalid_arguments(make_runtime: MakeRuntime, arguments: A
             await runtime.runs.cancel_many(aj.RunFilter(job="x"), job="x")
         with pytest.raises(aj.InvalidOption, match="RunFilter"):
             await runtime.runs.cancel_many("x")  # type: ignore[arg-type]
-        assert (await runtime.runs.count_by_state())[aj.RunState.QUEUED] == 2
+        assert (await runtime.runs.counts()).states[aj.RunState.QUEUED] == 2
         assert (await runtime.runs.cancel_many(everything=True)).done == 2
 
 
@@ -287,15 +291,10 @@ async def test_rejects_invalid_arguments(make_runtime: MakeRuntime, arguments: A
     ("method", "arguments", "expected"),
     [
         ("cancel", {"reason": 5}, "reason must be a string"),
-        ("cancel", {"by": 5}, "by must be a string"),
         ("retry", {"reason": 5}, "reason must be a string"),
-        ("retry", {"by": 5}, "by must be a string"),
         ("replay", {"reason": 5}, "reason must be a string"),
-        ("reschedule", {"run_at": datetime.now(UTC), "by": 5}, "by must be a string"),
         ("replay_many", {"job": "x", "reason": 5}, "reason must be a string"),
         ("retry_many", {"job": "x", "reason": 5}, "reason must be a string"),
-        ("retry_many", {"job": "x", "by": 5}, "by must be a string"),
-        ("reschedule_many", {"job": "x", "by": 5}, "by must be a string"),
         ("reschedule_many", {"job": "x", "run_at": "now"}, "run_at must be a datetime"),
         ("list", {"search_seconds": -1}, "Expected search_seconds to be a number"),
         ("list", {"cursor": 5}, "Invalid cursor"),
@@ -353,3 +352,19 @@ async def test_pause_after_a_slow_group_is_capped(make_runtime: MakeRuntime, mon
     async with make_runtime(many).client() as runtime, asyncio.timeout(60):
         await dispatch_runs(runtime, 8)
         assert (await runtime.runs.cancel_many(queue="many")).done == 8
+
+
+async def test_job_queue_and_tenant_accept_sequences(every_url: str) -> None:
+    async with aj.Runtime(store=every_url, jobs=[many]).client() as runtime:
+        for tenant in ("a", "b", "c"):
+            await dispatch_runs(runtime, 1, tenant=tenant)
+        cases: list[tuple[Any, int]] = [
+            ({"tenant": ["a", "b"], "queue": ("many", "other")}, 2),
+            ({"job": ["other", "test:*"]}, 3),
+            ({"job": ["other*", "test:many"], "tenant": "c"}, 1),
+            *(({name: []}, 0) for name in ("job", "queue", "tenant")),
+        ]
+        for criteria, expected in cases:
+            assert len(await runtime.runs.list(**criteria)) == expected
+            assert (await runtime.runs.counts(**criteria)).states["queued"] == expected
+            assert (await runtime.runs.cancel_many(**criteria, dry_run=True)).matched == expected

@@ -175,7 +175,7 @@ async def dump_tables(runtime: aj.Runtime) -> str:
 
 async def wait_until_idle(runtime: aj.Runtime) -> None:
     async def is_idle() -> bool:
-        return not any((await runtime.runs.count_by_state(state=["queued", "running"])).values())
+        return not any((await runtime.runs.counts(state=["queued", "running"])).states.values())
 
     await becomes(is_idle)
 
@@ -221,7 +221,8 @@ async def assert_erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -
             await mail.options(idempotency_key=f"hi-{item}").dispatch(email=item) for item in (BOB, f"mary-{ADA}")
         ]
         others.append(await note.options(delay=3600).dispatch())
-        await runtime.runs.cancel(others[-1].id, by=ADA)
+        with aj.acting_as(ADA):
+            await runtime.runs.cancel(others[-1].id)
         await runtime.runs.send(leak_durably.key("order-7"), "approval", {"email": "kept@example.com"})
         subject_runs = await create_personal_data(runtime)
         preview = await runtime.privacy.erase(WHERE)
@@ -237,8 +238,8 @@ async def assert_erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -
         assert {item["run"].id for item in exported if "run" in item} == subject_runs.keys()
 
         caplog.clear()
-        with caplog.at_level(logging.DEBUG, "actorjobs"):
-            result = await runtime.privacy.erase(WHERE, confirm=True, by="grace", reason="ticket 7")
+        with caplog.at_level(logging.DEBUG, "actorjobs"), aj.acting_as("grace"):
+            result = await runtime.privacy.erase(WHERE, confirm=True, reason="ticket 7")
         assert (result.is_erased, result.errors, result.counts) == (True, [], preview.counts)
         assert ADA not in caplog.text
         remaining = (await dump_tables(runtime)).replace(f"mary-{ADA}", "").replace(f'"by":"{ADA}"', "")
@@ -524,8 +525,14 @@ async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime)
 
 @pytest.mark.parametrize(
     ("where", "options"),
-    [((), {}), ((ADA,), {}), (("payload.email= ",), {}), ((f"email={ADA}",), {}), (("text=a",), {})]
-    + [((WHERE,), {name: f"for {ADA}"}) for name in ("reason", "by")],
+    [
+        ((), {}),
+        ((ADA,), {}),
+        (("payload.email= ",), {}),
+        ((f"email={ADA}",), {}),
+        (("text=a",), {}),
+        ((WHERE,), {"reason": f"for {ADA}"}),
+    ],
 )
 async def test_rejects_invalid_input_without_echoing_the_value(
     make_runtime: MakeRuntime, where: tuple[str, ...], options: dict[str, Any]
@@ -553,3 +560,11 @@ async def test_rejects_invalid_input_without_echoing_the_value(
 )
 def test_matches_only_texts_that_identify_the_subject(where: str, matching: list[str], others: list[str]) -> None:
     assert [text for text in matching + others if DataSubject([where]).appears_in(text)] == matching
+
+
+async def test_principal_must_not_identify_the_subject(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS).client() as runtime:
+        with aj.acting_as(ADA), pytest.raises(aj.InvalidOption, match="must not identify") as raised:
+            await runtime.privacy.erase(WHERE, confirm=True)
+        assert ADA not in str(raised.value)
+        assert not await runtime.audit.list()

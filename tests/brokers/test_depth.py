@@ -618,4 +618,4 @@ async def test_depth_tracks_three_workers_with_retries(site: Site, ctl: Ctl, mon
         await site.expect(ready=0, held=0, consumers=3)
         is_done.set()
     assert min(consumer_counts) == 3
-    assert (await site.client.runs.count_by_state())[aj.RunState.SUCCEEDED] == 1000
+    assert (await site.client.runs.counts()).states[aj.RunState.SUCCEEDED] == 1000

@@ -10,6 +10,7 @@ import time
 
 import pytest
 
+from actorjobs._cli.connection import system_user
 from tests.cli.conftest import Cli, Shell
 from tests.cli.test_cli import start_worker_with_run, wait_for
 
@@ -160,7 +161,7 @@ def test_tail_shows_changes_from_other_processes(shell: Shell, cli: Cli) -> None
     changes = [json.loads(line) for line in output.splitlines()]
     assert [change["entry"]["event"] for change in changes] == ["accepted", "accepted", "canceled"]
     assert [change["run_id"] for change in changes[1:]] == [run_id, run_id]
-    assert changes[2]["entry"]["detail"] == {"reason": "enough", "by": "command line"}
+    assert changes[2]["entry"]["detail"] == {"reason": "enough", "by": system_user()}
     filtered = cli("runs", "tail", "--since", "1h", "--limit", "1", "--state", "canceled", "--queue", "emails")[1]
     assert run_id in filtered
     assert "canceled -> canceled" in filtered

@@ -541,7 +541,7 @@ async def test_retried_step_does_not_multiply_over_a_thousand_dispatches(sqlite_
 
     async with aj.Runtime(store=sqlite_url, jobs=[job, note]) as runtime:
         await (await job.dispatch()).result(TIMEOUT_SECONDS)
-        assert (sum((await runtime.runs.count_by_state(job=note.name)).values()), done) == (1001, ["fill", "fill"])
+        assert (sum((await runtime.runs.counts(job=note.name)).states.values()), done) == (1001, ["fill", "fill"])
 
 
 @pytest.mark.slow

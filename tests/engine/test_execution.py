@@ -451,7 +451,7 @@ async def test_tenants_stay_isolated_across_interleaved_runs(make_runtime: MakeR
         handles = await runtime.dispatch_many(envelopes)
         for handle in handles[-20:]:
             await handle.result(timeout=60)
-        counts = await runtime.runs.count_by_state()
+        counts = (await runtime.runs.counts()).states
     assert mismatches == []
     assert counts[aj.RunState.DEAD_LETTERED] == 0
 

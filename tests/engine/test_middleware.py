@@ -81,9 +81,9 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
             with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.list(tenant="rival")
             with pytest.raises(aj.errors.PolicyDenied):
-                await runtime.runs.count_by_state()
+                await runtime.runs.counts()
             assert [run.id for run in await runtime.runs.list(tenant="acme")] == [acme_run.id]
-            assert (await runtime.runs.count_by_state(tenant="acme"))[aj.RunState.QUEUED] == 1
+            assert (await runtime.runs.counts(tenant="acme")).states[aj.RunState.QUEUED] == 1
         assert (await rival_run.run()).state is aj.RunState.QUEUED
         assert len(await runtime.runs.list()) == 2
         assert {access.action for access in policy.requests} >= {"enqueue", "read", "cancel", "replay", "retry"}
@@ -191,7 +191,7 @@ async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, a
                 queues.list,
                 lambda: runs.get(handle.id),
                 runs.list,
-                runs.count_by_state,
+                runs.counts,
                 double.handle(handle.id).run,
             ],
             "reschedule": [lambda: runs.reschedule(handle.id, later)],

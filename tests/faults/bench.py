@@ -131,7 +131,7 @@ class Bench:
         """Wait until every run has finished, skipping the long delays of suspects."""
         deadline = time.monotonic() + timeout
         while True:
-            counts = await self.client.runs.count_by_state()
+            counts = (await self.client.runs.counts()).states
             left = {state for state, number in counts.items() if number} - TERMINAL
             if not left:
                 return

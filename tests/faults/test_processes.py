@@ -116,7 +116,7 @@ async def test_shutdown_under_load_loses_no_run(bench: Bench, signals: int) -> N
         first.terminate()
     status = await asyncio.wait_for(first.wait(), 20)
     assert status == (0 if signals == 1 else 3)
-    counts = await bench.client.runs.count_by_state()
+    counts = (await bench.client.runs.counts()).states
     assert counts[aj.RunState.RUNNING] == 0 or signals == 2
     await bench.worker(concurrency=50)
     await bench.check_history()

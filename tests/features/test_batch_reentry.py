@@ -589,7 +589,7 @@ async def test_canceled_chain_is_replayed_once(runtime: aj.Runtime, clock: aj.Vi
 
     await dispatch()
     await runtime.runs.cancel_many(job=work.name)
-    assert (await runtime.runs.count_by_state())[aj.RunState.CANCELED] == 4
+    assert (await runtime.runs.counts()).states[aj.RunState.CANCELED] == 4
     if how == "replay_many":
         assert (await runtime.runs.replay_many(job=work.name, state="canceled")).done == 4
     elif how == "replay each":

@@ -60,7 +60,7 @@ async def test_link_takes_missing_fields_from_previous_result(make_runtime: Make
         links = (fetch.step("a"), resize.step(width=800), publish.step(title="new"), join.step())
         run = await aj.chain(*links).dispatch()
         assert await run.result(timeout=60) == "a 800, new, 0"
-        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
+        assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 4
         run = await aj.chain(fetch.step("a"), resize.step(Image(url="b")), publish.step(width=1)).dispatch()
         assert await run.result(timeout=60) == ["b 100", "none", "1"]
         run = await aj.chain(fetch.step("a"), publish.options(priority=9).step(text="b")).dispatch()
@@ -126,7 +126,7 @@ async def test_same_link_can_be_repeated(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         run = await aj.chain(add_one.step(0), *[add_one.step()] * 3).dispatch()
         assert await run.result(timeout=60) == 4
-        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
+        assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 4
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ async def test_invalid_chain_is_rejected_before_dispatch(make_runtime: MakeRunti
         ):
             with pytest.raises((aj.PayloadInvalid, aj.InvalidOption), match=message):
                 make()
-        assert sum((await runtime.runs.count_by_state()).values()) == 0
+        assert sum((await runtime.runs.counts()).states.values()) == 0
 
 
 @pytest.mark.slow

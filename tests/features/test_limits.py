@@ -169,7 +169,7 @@ async def test_virtual_clock_advances_rate_limits(make_runtime: MakeRuntime) -> 
         await runtime.dispatch_many([rated.envelope() for _ in range(35)])
         for minute in range(1, 5):
             await clock.advance(seconds=1)
-            done = (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED]
+            done = (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED]
             assert done == min(10 * minute, 35)
             await clock.advance(seconds=60)
 

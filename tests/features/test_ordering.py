@@ -328,7 +328,7 @@ async def test_burst_performs_the_unblocked_runs(make_runtime: MakeRuntime, runs
         environment = os.environ | {"ACTORJOBS_STORE_URL": runs_url}
         worker = await asyncio.create_subprocess_exec(sys.executable, *command, env=environment)
         assert await worker.wait() == 0
-        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4 + (canceled == "during")
+        assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 4 + (canceled == "during")
 
 
 @pytest.mark.long

@@ -312,7 +312,7 @@ async def test_logs_are_encrypted_rotated_exported_and_erased(every_url: str) ->
         [record] = [record async for record in runtime.privacy.export("text=ada@example.com")]
         assert record["found_in"] == ("attempts.log",)
         assert [line.message for line in record["logs"]] == ["found\nada@example.com"]
-        await runtime.privacy.erase("text=ada@example.com", confirm=True, by="ops", reason="request")
+        await runtime.privacy.erase("text=ada@example.com", confirm=True, reason="request")
         assert await stored_logs(runtime) == []
 
 

@@ -175,7 +175,7 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
         await runtime.runs.retry(old.id)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).total == 1
-    assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 1
+    assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 1
 
 
 @pytest.mark.slow
@@ -398,7 +398,7 @@ async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
         pass
     for batch in (a, b):
         assert (await ended(runtime, batch)).state == "succeeded"
-    assert (await runtime.runs.count_by_state(job="successors:once"))[aj.RunState.SUCCEEDED] == 4
+    assert (await runtime.runs.counts(job="successors:once")).states[aj.RunState.SUCCEEDED] == 4
     assert seen == ["more"]
 
 
@@ -515,7 +515,7 @@ async def test_concurrent_replays_do_the_work_once(runtime: aj.Runtime) -> None:
 
 
 async def _has_count(runtime: aj.Runtime, state: str, count: int) -> bool:
-    return (await runtime.runs.count_by_state())[aj.RunState(state)] == count
+    return (await runtime.runs.counts()).states[aj.RunState(state)] == count
 
 
 @pytest.mark.slow
@@ -523,7 +523,7 @@ async def test_a_chain_with_a_key_is_dispatched_once(runtime: aj.Runtime) -> Non
     chains = [aj.chain(work.options(idempotency_key="k").step("a"), follow.step(), follow.step()) for _ in range(2)]
     runs = [await chain.dispatch() for chain in chains]
     assert [await run.result(timeout=60) for run in runs] == ["a, then more, then more"] * 2
-    assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 3
+    assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 3
 
 
 @pytest.mark.slow

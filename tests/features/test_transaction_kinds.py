@@ -92,7 +92,7 @@ KINDS = [*DRIVERS, scoped_async, scoped_sync]
 
 
 async def count_runs(runtime: aj.Runtime) -> int:
-    return sum((await runtime.runs.count_by_state()).values())
+    return sum((await runtime.runs.counts()).states.values())
 
 
 @pytest.mark.parametrize("begin", KINDS)

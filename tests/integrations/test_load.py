@@ -29,7 +29,7 @@ async def test_every_acknowledged_dispatch_is_stored(framework: str, in_thread: 
     acknowledged = sum(len(window.dispatching) for window in windows) + RATE  # Include the one-second warm-up.
     assert acknowledged == 3 * RATE
     async with aj.Runtime(store=store).client() as client:
-        assert (await client.runs.count_by_state())[aj.RunState.QUEUED] == acknowledged
+        assert (await client.runs.counts()).states[aj.RunState.QUEUED] == acknowledged
 
 
 @pytest.mark.load

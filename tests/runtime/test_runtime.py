@@ -152,7 +152,7 @@ async def test_dispatch_many_is_atomic_and_identifies_the_invalid_envelope(make_
             await runtime.dispatch_many([*good, bad])
         with pytest.raises(aj.errors.UnknownQueue, match="Envelope 1"):
             await runtime.dispatch_many([good[0], good[1].model_copy(update={"queue": "nowhere"})])
-        assert sum((await runtime.runs.count_by_state()).values()) == 1
+        assert sum((await runtime.runs.counts()).states.values()) == 1
         assert len(await runtime.dispatch_many(good)) == 3
         assert await runtime.dispatch_many([]) == []
 
@@ -500,7 +500,7 @@ async def test_manually_built_envelope_is_validated(make_runtime: MakeRuntime, c
         for dispatch in (runtime.dispatch(envelope), runtime.dispatch_many([echo.envelope(Work()), envelope])):
             with pytest.raises((aj.InvalidOption, aj.PayloadInvalid)):
                 await dispatch
-        assert sum((await runtime.runs.count_by_state()).values()) == 0
+        assert sum((await runtime.runs.counts()).states.values()) == 0
         with pytest.raises(aj.InvalidOption, match="Envelope 0"):
             await runtime.dispatch_many([1])  # type: ignore[list-item]
         with pytest.raises(aj.InvalidOption, match="Expected a list of envelopes"):

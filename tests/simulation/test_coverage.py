@@ -25,7 +25,7 @@ NOT_SIMULATED = {
     "Rejects a value without reading any state.": "max_size",
     "A child process can share neither the ledger nor the virtual clock.": "isolation",
     "Only reads.": """
-        Runs.attempts Runs.count_by_state Runs.counts Runs.events Runs.find Runs.history Runs.logs Runs.messages
+        Runs.attempts Runs.counts Runs.events Runs.find Runs.history Runs.logs Runs.messages
         Runs.progress Runs.statuses Runs.tail Runs.wait Batches.events Batches.list Limits.list Queues.list
         Schedules.get Schedules.list Privacy.find Errors.get Audit.list Audit.export
     """,

@@ -115,7 +115,7 @@ async def test_stream_is_encrypted_rotated_exported_and_erased(every_url: str, m
         [record] = [record async for record in runtime.privacy.export("text=ada@example.com")]
         assert record["found_in"] == ("streams.value",)
         assert "".join(entry.value for entry in record["stream"]) == "to ada@example.com"
-        await runtime.privacy.erase("text=ada@example.com", confirm=True, by="ops", reason="request")
+        await runtime.privacy.erase("text=ada@example.com", confirm=True, reason="request")
         assert await stored(runtime) == []
 
 

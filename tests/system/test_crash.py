@@ -88,7 +88,7 @@ async def wait_until_finished(runtime: aj.Runtime, fleet: Fleet) -> None:
     while True:
         await fleet.replace_dead()
         await skip_loss_delays(runtime)
-        counts = await runtime.runs.count_by_state()
+        counts = (await runtime.runs.counts()).states
         left = sum(counts[state] for state in aj.RunState if state not in TERMINAL)
         if left != before:
             before = left

@@ -53,4 +53,4 @@ async def run_with_kills(store: str, broker: str, namespace: str, directory: Pat
                 written = sorted(await connection.scalars(text("SELECT n FROM chunk_rows")))
                 await connection.execute(text("DROP TABLE chunk_rows"))
         assert written == list(range(ROWS)), f"seed {seed}"
-        assert (await client.runs.count_by_state())[aj.RunState.SUCCEEDED] == 2 * ROWS, f"seed {seed}"
+        assert (await client.runs.counts()).states[aj.RunState.SUCCEEDED] == 2 * ROWS, f"seed {seed}"

@@ -97,7 +97,7 @@ async def test_limits_are_enforced_when_workers_are_killed(system_store_url: str
             kills = tasks.create_task(kill(fleet, rng, deadline))
         try:
             await wait_until_finished(runtime, fleet)
-            states = await runtime.runs.count_by_state()
+            states = (await runtime.runs.counts()).states
         finally:
             await fleet.stop()
         excess = await max_rate_excess(runtime, began)

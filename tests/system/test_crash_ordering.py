@@ -50,7 +50,7 @@ async def run_crash_test(store: str, broker: str, namespace: str, directory: Pat
             for _ in range(2):
                 await fleet.start()
             for progress in range(10, EVENTS, 25):
-                while (await client.runs.count_by_state())[aj.RunState.SUCCEEDED] < progress:
+                while (await client.runs.counts()).states[aj.RunState.SUCCEEDED] < progress:
                     await asyncio.sleep(0.05)
                 victim = rng.choice(fleet.processes)
                 rng.choice([victim.kill, victim.kill, victim.terminate])()

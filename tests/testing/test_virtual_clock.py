@@ -105,7 +105,7 @@ async def test_due_runs_finish_before_time_advances(make_runtime: MakeRuntime) -
     async with make_runtime(chain, clock=clock) as runtime:
         await chain.dispatch(Work(n=10))
         await clock.settle()
-        counts = await runtime.runs.count_by_state()
+        counts = (await runtime.runs.counts()).states
         assert counts[aj.RunState.SUCCEEDED] == 11
         assert clock.monotonic() == 0.0
 

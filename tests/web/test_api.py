@@ -102,7 +102,7 @@ async def test_bulk_action_on_every_run_requires_confirmation(shop: Shop, user: 
     for options in ({}, {"dry_run": True}):
         assert "everything=true" in (await call(shop, "POST", "/bulk", 422, json=body | options))["detail"]
     assert "everything=true" in (await shop.post("/runs/bulk", 422, **body, scope="all")).text
-    assert (await shop.runtime.runs.count_by_state())[aj.RunState.CANCELED] == 0
+    assert (await shop.runtime.runs.counts()).states[aj.RunState.CANCELED] == 0
 
 
 @pytest.mark.slow
@@ -113,7 +113,7 @@ async def test_confirmed_bulk_action_applies_to_every_run(shop: Shop) -> None:
     page = await shop.text("/runs/bulk", action="cancel", scope="all", q="")
     assert 'name="everything"' in page
     await shop.post("/runs/bulk", action="cancel", scope="all", q="", everything="true")
-    while not (await shop.runtime.runs.count_by_state())[aj.RunState.CANCELED]:
+    while not (await shop.runtime.runs.counts()).states[aj.RunState.CANCELED]:
         await asyncio.sleep(0.02)
 
 

@@ -80,7 +80,8 @@ async def test_retry_keeps_access_and_replay_grants_none(api: Api) -> None:
     await api.runtime.runs.wait(run_id, 60)
     [error] = (await api.request("shop", "GET", f"/runs/{run_id}")).json()["errors"]
     assert (error["name"], error["message"], error["stack"]) == ("ValueError", "", "")
-    await api.runtime.runs.retry(run_id, by="rival")
+    with aj.acting_as("rival"):
+        await api.runtime.runs.retry(run_id)
     assert await api.readers(run_id) == ["shop"]
     await api.runtime.runs.wait(run_id, 60)
     assert await api.readers((await api.runtime.runs.replay(run_id, payload={"id": 1})).id) == []

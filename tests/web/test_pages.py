@@ -465,7 +465,7 @@ async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) 
         assert "queue:orders" in await other.text(path)
         await other.post(f"{path}/stop")
     assert re.search(r"stopped by ann after \d of \d runs", await wait_for_operation(shop, path))
-    assert (await shop.runtime.runs.count_by_state())[aj.RunState.SCHEDULED] > 0
+    assert (await shop.runtime.runs.counts()).states[aj.RunState.SCHEDULED] > 0
 
 
 @pytest.mark.slow

@@ -324,3 +324,39 @@ async def test_empty_scope_contains_no_runs(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(1, tenant="acme")
     assert run.id not in await users.switch(tenants=[]).text("/runs")
     await users.shop.text(f"/runs/{run.id}", 404)
+
+
+@pytest.mark.slow
+async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
+    async def handler(order: int) -> None: ...
+
+    old, other = aj.job("mail:old")(handler), aj.job("mail:other")(handler)
+    renamed = aj.job("mail:new", aliases=["mail:old"])(handler)
+    async with aj.Runtime(store=sqlite_url, jobs=[old]).client():
+        await old.dispatch(1)
+    async with aj.Runtime(store=sqlite_url, jobs=[renamed, other]).client() as runtime:
+        await renamed.dispatch(1)
+        await other.dispatch(1)
+        users = Users(runtime)
+        for allowed, search, expected in [
+            (["mail:new"], "", {"mail:new"}),
+            (["mail:new"], "job:mail*", {"mail:new"}),
+            (["mail:new"], "job:mail:other", set()),
+            (["mail:old"], "payload.order:1", {"mail:old"}),
+            (["mail:old", "mail:other"], "job:mail:o*", {"mail:old", "mail:other"}),
+            ([], "", set()),
+            ([], "job:mail* payload.order:1", set()),
+        ]:
+            users.switch(role="admin", jobs=allowed)
+            page = (await users.request("GET", f"/api/v1/runs?q={search}")).json()
+            assert {run["job"] for run in page["runs"]} == expected
+            bulk = {"action": "cancel", "q": search, "everything": True, "dry_run": True}
+            assert (await users.request("POST", "/api/v1/bulk", bulk)).json() == {"matched": len(expected)}
+
+
+@pytest.mark.slow
+async def test_background_operation_records_the_user_in_the_history(shop: Shop, users: Users) -> None:
+    run = await approve.options(delay=3600).dispatch()
+    await users.request("POST", "/runs/bulk", {"action": "cancel", "id": run.id})
+    await wait_for_operation(users.shop, "/operations/1")
+    assert (await shop.runtime.runs.history(run.id))[-1].detail["by"] == "eve"

@@ -238,7 +238,7 @@ async def test_leftover_task_cannot_use_a_later_context(make_runtime: MakeRuntim
         # The dispatcher expires with the handler, and a child process has no other.
         assert await handle.result(timeout=60) == "ContextMissing ContextMissing NoRuntime"
         assert (await handle.run()).progress is None
-        assert sum((await runtime.runs.count_by_state()).values()) == 2
+        assert sum((await runtime.runs.counts()).states.values()) == 2
 
 
 @pytest.mark.long

@@ -56,7 +56,7 @@ class Result:
 
     created: int
     duplicates: int
-    counts: Mapping[aj.RunState, int]
+    counts: Mapping[str, int]
     seconds: float
 
 
@@ -192,7 +192,7 @@ async def dispatch_and_wait(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope
     printed = 0
     with Live(refresh_per_second=8, transient=True) as live:
         while True:
-            counts = await runtime.runs.count_by_state()
+            counts = (await runtime.runs.counts()).states
             seconds = time.monotonic() - started_at
             live.update(build_chart(counts, seconds))
             finished = sum(counts[state] for state in TERMINAL)
@@ -207,11 +207,12 @@ async def dispatch_and_wait(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope
     return Result(created=len(handles) - duplicates, duplicates=duplicates, counts=counts, seconds=seconds)
 
 
-def build_chart(counts: Mapping[aj.RunState, int], seconds: float) -> Table:
+def build_chart(counts: Mapping[str, int], seconds: float) -> Table:
     """Build a bar chart of the number of runs in each state."""
     total = max(1, sum(counts.values()))
     table = Table(title=f"{seconds:5.1f} s", title_justify="left", box=None, show_header=False)
-    for state, number in counts.items():
+    for state in aj.RunState:
+        number = counts[state]
         bar = "█" * round(40 * number / total) or ("▏" if number else "")
         table.add_row(cell(state), f"{number:>6}", f"[{STYLES.get(state, 'blue')}]{bar}[/]")
     return table
@@ -267,7 +268,7 @@ async def verify(
     emailed_twice = [address for address, times in mailed.items() if times > 1]
     if emailed_twice:
         errors.append(f"{plural(len(emailed_twice), 'recipient')} received more than one email.")
-    webhooks = await runtime.runs.count_by_state(job=deliver.name)
+    webhooks = (await runtime.runs.counts(job=deliver.name)).states
     succeeded = webhooks[aj.RunState.SUCCEEDED]
     arrived = len(servers.web.accepted)
     if succeeded != arrived:

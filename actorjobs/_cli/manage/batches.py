@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
-from actorjobs._cli.manage.runs import BY, Reason
+from actorjobs._cli.manage.runs import Reason
 from actorjobs._cli.output import print_json, print_list, print_table
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime.redaction import redact_runs
@@ -61,9 +61,7 @@ def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = Fa
 @app.command()
 def cancel(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Cancel all runs in a batch. Its `finally_` callback still runs."""
-    _print_batches(
-        [with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason, by=BY))], as_json
-    )
+    _print_batches([with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason))], as_json)
 
 
 @app.command()
@@ -78,9 +76,7 @@ def seal(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = Fa
 @app.command()
 def retry(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
     """Retry the failed runs in a batch and resume the batch."""
-    _print_batches(
-        [with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason, by=BY))], as_json
-    )
+    _print_batches([with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason))], as_json)
 
 
 def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:

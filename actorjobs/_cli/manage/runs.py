@@ -45,9 +45,6 @@ RunId = Annotated[str, typer.Argument(metavar="RUN", help="The full or short run
 Reason = Annotated[str | None, typer.Option(help="A reason to record with the run.")]
 FromStep = Annotated[str | None, typer.Option(help="Rerun from this step, as named by `runs show`. Requires a run ID.")]
 
-BY = "command line"
-"""The name under which CLI actions appear in a run's history."""
-
 MAX_CHILDREN = 20
 WIDE_TERMINAL = 120
 """The minimum terminal width for the "last error" column."""
@@ -330,9 +327,7 @@ def cancel(
     A durable run that has started receives RunCanceled, so that it can compensate.
     Canceling a dead letter that holds its Ordered key frees the key.
     """
-    options = {"reason": reason, "by": BY, "force": force} | check_single_run_options(
-        selection, children=children or None
-    )
+    options = {"reason": reason, "force": force} | check_single_run_options(selection, children=children or None)
     change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, **options)
 
 
@@ -350,9 +345,7 @@ def retry(
 
     Each dead-lettered, canceled or expired run gets one more attempt.
     """
-    options = {"reason": reason, "by": BY} | check_single_run_options(
-        selection, from_step=from_step, force=force or None
-    )
+    options = {"reason": reason} | check_single_run_options(selection, from_step=from_step, force=force or None)
     change("retry", selection, Runs.retry, Runs.retry_many, app_name, as_json, **options)
 
 
@@ -451,7 +444,7 @@ def reschedule(
     if (at is None) != now:
         raise InvalidOption("Specify either --now or --at, such as --at 5m.")
     run_at = parse_time("--at", "now" if at is None else at, future=True)
-    change("reschedule", selection, Runs.reschedule, Runs.reschedule_many, app_name, as_json, run_at=run_at, by=BY)
+    change("reschedule", selection, Runs.reschedule, Runs.reschedule_many, app_name, as_json, run_at=run_at)
 
 
 @app.command()
@@ -469,7 +462,7 @@ def count(
     job: Job = None, queue: Queue = None, tenant: Tenant = None, app_name: AppOption = None, as_json: JsonOption = False
 ) -> None:
     """Count the runs in each state."""
-    counts = with_client(app_name, lambda runtime: runtime.runs.count_by_state(job=job, queue=queue, tenant=tenant))
+    counts = with_client(app_name, lambda runtime: runtime.runs.counts(job=job, queue=queue, tenant=tenant)).states
     if as_json:
         print_json(dict(counts))
     else:

@@ -12,7 +12,6 @@ from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_rate, print_limits
-from actorjobs._cli.manage.runs import BY
 from actorjobs._cli.output import print_error, print_json, print_line
 from actorjobs._cli.selection import Selection
 from actorjobs._jobs.options.spec import check_tenant
@@ -79,7 +78,7 @@ def cancel(
 ) -> None:
     """Cancel all of a tenant's waiting and running runs."""
     selection = Selection(tenant=name, dry_run=dry_run, yes=yes)
-    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, reason=reason, by=BY)
+    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, reason=reason)
 
 
 @app.command()
@@ -175,13 +174,13 @@ def _change_limit(
     print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key), create=True)], as_json)
 
 
-def _count_by_state(name: str, app_name: str | None) -> dict[RunState, int]:
-    return dict(with_client(app_name, lambda runtime: runtime.runs.count_by_state(tenant=name)))
+def _count_by_state(name: str, app_name: str | None) -> dict[str, int]:
+    return dict(with_client(app_name, lambda runtime: runtime.runs.counts(tenant=name)).states)
 
 
 def _print_counts(name: str, app_name: str | None, as_json: bool) -> None:
     """Print the number of the tenant's runs in each state."""
-    states = {state.value: count for state, count in _count_by_state(name, app_name).items() if count}
+    states = {state: count for state, count in _count_by_state(name, app_name).items() if count}
     if as_json:
         print_json(states)
     else:

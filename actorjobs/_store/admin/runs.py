@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -58,7 +59,15 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history, find_dispatcher_name
-from actorjobs._store.search.pagination import ID_BATCH_SIZE, SUCCEEDED_INDEXES, Scan, check_cursor, indexed_tenants
+from actorjobs._store.search.pagination import (
+    COUNTED_COLUMNS,
+    ID_BATCH_SIZE,
+    SUCCEEDED_INDEXES,
+    Scan,
+    check_cursor,
+    indexed_tenants,
+    sum_groups,
+)
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.sql.rows import (
     SUMMARY_COLUMNS,
@@ -163,31 +172,31 @@ class RunStore(Repository):
         return {run_id: RunState(state) for run_id, state in rows}
 
     async def count_by_state(self, where: RunFilter) -> Mapping[RunState, int]:
-        """Count the matching runs in every state."""
-        matches = build_condition(self._context, where)
+        """Count the matching runs in every state. Unlike `count_all`, this may need only indexes."""
+        groups = await self._count_groups(where, ["state"])
+        return {state: sum(count for name, count in groups if name == state) for state in RunState}
 
-        def work(connection: Connection) -> dict[RunState, int]:
-            count_query = select(runs.c.state, func.count()).where(matches).group_by(runs.c.state)
-            # Use one statement, because a run could change state between two
-            # statements.
-            query = union_all(*(count_query.where(*part) for part in _split_by_index(where)))
-            rows = connection.execute(query).all()  # A state may be spread over several indexes.
-            return {state: sum(row[1] for row in rows if row[0] == state) for state in RunState}
+    async def count_all(self, where: RunFilter) -> RunCounts:
+        """Count all matching runs by state, queue, job and tenant."""
+        return sum_groups(await self._count_groups(where, COUNTED_COLUMNS), is_exact=True, states=RunState)
 
+    async def _count_groups(self, where: RunFilter, names: Sequence[str]) -> Sequence[Any]:
+        """Return rows of column values and a count. A group has one row for each index that holds it."""
+        columns = [runs.c[name] for name in names]
+        grouped = select(*columns, func.count()).where(build_condition(self._context, where)).group_by(*columns)
+        # Use one statement, because a run could change state between two statements.
+        query = union_all(*(grouped.where(*part) for part in _split_by_index(where)))
         try:
-            return await self._context.requests.read(work)
+            return await self._context.requests.read(lambda connection: connection.execute(query).all())
         except ValueRejected:
             # A payload is not valid JSON. Counting page by page skips such rows.
-            counts = dict.fromkeys(RunState, 0)
+            counts = Counter[tuple[str, ...]]()
             cursor = None
-            has_started = False
-            while cursor is not None or not has_started:
+            while True:
                 page = await self.list(where, limit=COUNT_PAGE_SIZE, cursor=cursor)
-                cursor = page.cursor
-                has_started = True
-                for run in page:
-                    counts[run.state] += 1
-            return counts
+                counts.update(tuple(getattr(run, name) or "" for name in names) for run in page)
+                if (cursor := page.cursor) is None:
+                    return [(*values, count) for values, count in counts.items()]
 
     @reads
     def list_ordered(self, connection: Connection, where: RunFilter, limit: int | None) -> Sequence[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC
 from typing import Any
 
@@ -12,7 +12,7 @@ from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.journal import GENERATED_KEY
-from actorjobs._model.run import RunFilter, RunState, is_short_id
+from actorjobs._model.run import RunFilter, RunState, as_names, expand_jobs, is_short_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import has_short_id, id_ends_with
 from actorjobs._store.schema.tables import attempts, runs, steps
@@ -22,7 +22,7 @@ from actorjobs._store.sql.dialect import Dialect
 
 def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bool]:
     """Build the condition for the matching runs of this namespace."""
-    texts = [where.job, where.queue, where.tenant, where.tag, where.search, where.parent, where.batch]
+    texts = [where.tag, where.search, where.parent, where.batch]
     texts += [where.worker, where.idempotency_key, *(where.payload or {}), *(where.payload or {}).values()]
     if any(unstorable(text) for text in texts if text is not None):
         return false()
@@ -30,13 +30,10 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
     if where.state is not None:
         conditions.append(runs.c.state.in_([state.value for state in where.state]))
     if where.job is not None:
-        is_job: ColumnElement[bool] = runs.c.job.in_(context.jobs.names(where.job))
-        if where.job.endswith("*"):
-            is_job = func.substr(runs.c.job, 1, len(where.job) - 1) == where.job[:-1]
-        conditions.append(is_job)
+        jobs, prefixes = expand_jobs(where.job, context.jobs.names)
+        by_prefix = [func.substr(runs.c.job, 1, len(prefix)) == prefix for prefix in prefixes if not unstorable(prefix)]
+        conditions.append(or_(_is_any_of(runs.c.job, jobs), *by_prefix))
     for column, value in (
-        ("queue", where.queue),
-        ("tenant", where.tenant),
         ("parent", where.parent),
         ("batch", where.batch),
         ("claimed_by", where.worker),
@@ -44,9 +41,9 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
     ):
         if value is not None:
             conditions.append(runs.c[column] == value)
-    for column, names in (("job", where.jobs), ("queue", where.queues), ("tenant", where.tenants)):
+    for column, names in (("queue", where.queue), ("tenant", where.tenant)):
         if names is not None:
-            conditions.append(runs.c[column].in_([name for name in names if not unstorable(name)]))
+            conditions.append(_is_any_of(runs.c[column], as_names(names)))
     if where.error is not None:
         conditions.append(runs.c.error_group.in_(where.error))
     for path, value in (where.payload or {}).items():
@@ -66,6 +63,11 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
         conditions.append(has_entry if where.has_journal else not_(has_entry))
     conditions += [_matches_term(context.dialect, term) for term in parse_search_terms(where.search)]
     return and_(true(), *conditions)
+
+
+def _is_any_of(column: ColumnElement[Any], names: Sequence[str]) -> ColumnElement[bool]:
+    storable = [name for name in names if not unstorable(name)]
+    return column.in_(storable) if storable else false()
 
 
 def _in_payload(

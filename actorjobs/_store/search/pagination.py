@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 from uuid import UUID
@@ -19,7 +19,7 @@ from sqlalchemy import ColumnElement, Connection, Select, and_, false, func, sel
 
 from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.lifecycle import TERMINAL, WAITING
-from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
+from actorjobs._model.run import Run, RunFilter, RunState, as_names, expand_jobs, is_run_id, only_name
 from actorjobs._store.context import StoreContext
 from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.schema.columns import id_ends_with, max_id, min_id
@@ -128,18 +128,13 @@ class Scan:
 
     async def counts(self, *, limit: int, seconds: float | None = None) -> RunCounts:
         """Count the first `limit` matching runs."""
-        counters: tuple[Counter[str], ...] = tuple(Counter[str]() for _ in COUNTED_COLUMNS)
+        groups: list[Any] = []
 
-        def add(groups: Sequence[Any]) -> None:
-            for *names, number in groups:
-                for counter, name in zip(counters, names, strict=True):
-                    counter[name] += number
+        def remaining() -> int:
+            return limit - sum(int(group[-1]) for group in groups)
 
-        last = await self._search(self._count_groups, lambda: limit - counters[0].total(), add, None, seconds)
-        states, queues, jobs, tenants = (dict(counter.most_common()) for counter in counters)
-        tenants.pop("", None)
-        is_exact = last is None and counters[0].total() < limit
-        return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_exact=is_exact)
+        last = await self._search(self._count_groups, remaining, groups.extend, None, seconds)
+        return sum_groups(groups, is_exact=last is None and remaining() > 0)
 
     async def find_by_suffix(self, suffix: str, *, limit: int, seconds: float) -> tuple[Sequence[str], bool]:
         """Return up to `limit` IDs with the suffix, and whether the scan finished."""
@@ -265,8 +260,9 @@ class Scan:
         paths = [self._path] if self._path.conditions else []
         if tenants := indexed_tenants(where):
             paths.append(_seek(runs.c.tenant, tenants, as_indexed(HAS_TENANT_SQL)))
-        if where.job is not None and not where.job.endswith("*") and JOB_INDEX in await read(list_indexes):
-            paths.append(_seek(runs.c.job, self._context.jobs.names(where.job)))
+        jobs, prefixes = expand_jobs(where.job, self._context.jobs.names)
+        if not prefixes and _can_seek(jobs) and JOB_INDEX in await read(list_indexes):
+            paths.append(_seek(runs.c.job, jobs))
         if len(paths) > 1:
             query = select(*(_count_up_to(MAX_WINDOW, *path.conditions) for path in paths))
             counts = await read(lambda connection: list(connection.execute(query).one()))
@@ -293,8 +289,9 @@ class Scan:
             indexes = SUCCEEDED_INDEXES if state is RunState.SUCCEEDED else (LISTED_SQL,)
             conditions += [and_(as_indexed(index), runs.c.state == state.value) for index in indexes]
         scope = [runs.c.namespace == self._context.namespace]
-        if self._where.queue is not None and TERMINAL.isdisjoint(states):  # The other indexes lack the queue.
-            scope.append(runs.c.queue == self._where.queue)
+        queue = only_name(self._where.queue)
+        if queue is not None and TERMINAL.isdisjoint(states):  # The other indexes lack the queue.
+            scope.append(runs.c.queue == queue)
         return [and_(*scope, condition) for condition in conditions]
 
     async def _skip_other_states(self, cursor: str) -> str | None:
@@ -362,10 +359,26 @@ class Scan:
         return connection.execute(select(*first.c, func.count()).group_by(*first.c)).all()
 
 
+def sum_groups(groups: Sequence[Any], *, is_exact: bool, states: Iterable[RunState] = ()) -> RunCounts:
+    """Add up rows of `COUNTED_COLUMNS` and a count. `states` are listed even if they have no runs."""
+    counters = [Counter[str]() for _ in COUNTED_COLUMNS]
+    counters[0].update({state.value: 0 for state in states})
+    for *names, number in groups:
+        for counter, name in zip(counters, names, strict=True):
+            counter[name] += number
+    by_state, queues, jobs, tenants = (dict(counter.most_common()) for counter in counters)
+    tenants.pop("", None)
+    return RunCounts(states=by_state, queues=queues, jobs=jobs, tenants=tenants, is_exact=is_exact)
+
+
 def indexed_tenants(where: RunFilter) -> Sequence[str]:
     """Return the tenants that a filter is limited to, if the index on tenants can serve it."""
-    tenants = sorted(set(where.tenants or ())) if where.tenant is None else [where.tenant]
-    return tenants if len(tenants) <= MAX_RANGES and all(name and not unstorable(name) for name in tenants) else ()
+    tenants = sorted(set(as_names(where.tenant)))
+    return tenants if _can_seek(tenants) else ()
+
+
+def _can_seek(names: Sequence[str]) -> bool:
+    return 0 < len(names) <= MAX_RANGES and all(name and not unstorable(name) for name in names)
 
 
 def _count_up_to(limit: int, *conditions: ColumnElement[Any]) -> ColumnElement[int]:

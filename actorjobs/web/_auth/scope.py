@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from actorjobs._admin.filters import select_jobs
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._jobs.policy import Target
-from actorjobs._model.run import Envelope
+from actorjobs._model.run import Envelope, as_names
 from actorjobs.errors import InvalidOption, PolicyDenied
 
 DIMENSIONS: Final = ("queues", "jobs", "tenants")
@@ -135,10 +136,12 @@ class Scope:
         """
         return all(dimension in ENFORCED_DIMENSIONS.get(path.split("/")[1], ()) for dimension in self._restrictions)
 
-    def restrict(self, **criteria: Any) -> dict[str, Any]:
+    def restrict(self, names_of: Callable[[str], Iterable[str]] = as_names, /, **criteria: Any) -> dict[str, Any]:
         """Narrow search criteria to the scope.
 
         Args:
+            names_of: A function that returns all names of a job, so that the `job`
+                criterion also matches the aliases that are in scope.
             **criteria: Criteria for `runs.list`.
 
         Returns:
@@ -147,15 +150,15 @@ class Scope:
         Raises:
             PolicyDenied: The criteria name a queue or tenant that is out of scope.
         """
-        for dimension, names in self._restrictions.items():
-            requested = criteria.get(dimension.removesuffix("s"))
-            # The job criterion can be a prefix, so it cannot be compared with the allowed names.
-            if dimension != "jobs" and requested is not None and requested not in names:
+        for criterion, allowed in (("queue", self.queues), ("tenant", self.tenants)):
+            if allowed is None:
+                continue
+            if criteria.get(criterion) is None:
+                criteria[criterion] = allowed
+            elif not set(as_names(criteria[criterion])).issubset(allowed):
                 raise self.denied_error()
-            criteria[dimension] = [name for name in names if name in criteria.get(dimension, names)]
-        # The application's policy and the audit log read `tenant`, not `tenants`.
-        if self.tenant is not None:
-            criteria["tenant"] = self.tenant
+        if self.jobs is not None:
+            criteria["job"] = select_jobs(self.jobs, criteria.get("job"), names_of)
         return criteria
 
     def denied_error(self) -> PolicyDenied:

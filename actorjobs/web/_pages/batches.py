@@ -61,7 +61,7 @@ async def show_batch(ctx: RequestContext) -> Response:
     flow = await get_store(ctx.runtime).batches.flow(batch.id, MAX_CELLS)
     runs = ctx.runtime.runs
     now = await ctx.data.now()
-    counts = Counter({str(state): count for state, count in (await runs.count_by_state(batch=batch.id)).items()})
+    counts = Counter((await runs.counts(batch=batch.id)).states)
     failed_runs: list[Run] = []
     for state in FAILED_STATES:
         if counts[state]:
@@ -181,5 +181,5 @@ async def update_batch(ctx: RequestContext) -> Response:
         raise InvalidOption(f"Unknown batch action {action!r}. Expected 'retry' or 'cancel'.")
     require_action(ctx, action)
     reason = form_value(await ctx.form(), "reason")
-    batch = await apply(ctx.request.path_params["id"], reason=reason, by=ctx.user.name)
+    batch = await apply(ctx.request.path_params["id"], reason=reason)
     return ctx.render.redirect(f"/batches/{batch.id}")

@@ -51,7 +51,7 @@ async def wait_until_succeeded(runtime: aj.Runtime, runs: int) -> None:
     async def has_grown() -> bool:
         nonlocal succeeded
         previous = succeeded
-        succeeded = (await answered(runtime.runs.count_by_state))[aj.RunState.SUCCEEDED]
+        succeeded = (await answered(runtime.runs.counts)).states[aj.RunState.SUCCEEDED]
         return succeeded > previous
 
     while succeeded < runs:

@@ -235,7 +235,7 @@ async def test_invalid_payload_becomes_a_dead_letter_that_can_be_replayed(broker
 
 async def test_limits_and_unique_rules_apply(broker: Broker) -> None:
     async def count_running() -> int:
-        return (await worker.runs.count_by_state())[aj.RunState.RUNNING]
+        return (await worker.runs.counts()).states[aj.RunState.RUNNING]
 
     async def has_two_running() -> bool:
         return await count_running() >= 2

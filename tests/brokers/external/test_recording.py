@@ -247,7 +247,7 @@ async def test_backlog_of_published_jobs_is_recorded_ahead_of_the_pool(
     await asyncio.gather(*(broker.publish("external:paced") for _ in range(600)))
     async with broker.runtime(paced, queues={"work": 2}) as worker:
         await until(lambda: notifier_of(worker).stats.external_jobs["recorded"] == 600)
-        assert (await worker.runs.count_by_state())[aj.RunState.QUEUED] > 10
+        assert (await worker.runs.counts()).states[aj.RunState.QUEUED] > 10
 
 
 async def test_message_with_an_id_is_held_as_the_notification_of_its_run(

@@ -224,7 +224,7 @@ async def test_lost_connection_neither_loses_nor_duplicates_runs(shop: Shop, bro
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime, Proxy(shop.url) as proxy:
 
         async def wait_for_runs(count: int) -> None:
-            while sum((await runtime.runs.count_by_state()).values()) < count:
+            while sum((await runtime.runs.counts()).states.values()) < count:
                 await asyncio.sleep(0.01)
 
         bridge = CeleryBridge(runtime, queues=[shop.queue], url=proxy.url, prefetch=10)

@@ -31,7 +31,7 @@ async def test_killed_bridge_neither_loses_nor_duplicates_runs(shop: Shop, sqlit
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime:
 
         async def wait_for_runs(bridge: subprocess.Popen[bytes], count: int) -> None:
-            while sum((await runtime.runs.count_by_state()).values()) < count:
+            while sum((await runtime.runs.counts()).states.values()) < count:
                 assert bridge.poll() is None
                 await asyncio.sleep(0.02)
 

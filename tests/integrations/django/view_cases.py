@@ -232,7 +232,7 @@ class Managing(TestCase):
             {"since": datetime(2020, 1, 1, tzinfo=UTC)},
         ):
             assert [found.id for found in await runs.list(**criteria)] == [run.id]
-        assert (await runs.count_by_state())["queued"] == 1
+        assert (await runs.counts()).states["queued"] == 1
         assert await runs.find(run.id[-12:]) == run.id
         assert (await runs.explain(run.id)).reasons
         assert len([row async for row in runs.export()]) == 1

@@ -34,7 +34,7 @@ async def test_small_tenants_are_found_at_once(store: Store, state: aj.RunState)
     await add_runs(store, 30, tenant="large", state=state.value)
     for states in (None, (state,), (state, aj.RunState.CANCELED)):
         assert await first_page(store, tenant=acme, state=states) == sorted(first)
-        assert await first_page(store, tenants=(acme, globex), state=states) == sorted(first + second)
+        assert await first_page(store, tenant=(acme, globex), state=states) == sorted(first + second)
     assert (await store.runs.count_by_state(aj.RunFilter(tenant=acme)))[state] == 2
 
 

@@ -62,17 +62,13 @@ class Migration:
     schedules: int
 
 
-def migrate(
-    app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bool | None = None, with_types: bool = True
-) -> Migration:
+def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, with_types: bool = True) -> Migration:
     """Generate jobs and schedules for a Celery application, without connecting to it.
 
     Args:
         app: The application, with its tasks imported. See `find_application`.
         name: The application's import path, as `module:attribute`.
         module: The import path that the generated module will have.
-        is_django: Whether to generate a Django module, which defines no runtime. By
-            default, this is true if `DJANGO_SETTINGS_MODULE` is set.
         with_types: Whether to copy type hints. Without them, jobs accept arguments as
             they were sent.
 
@@ -112,7 +108,7 @@ def migrate(
             schedules.append(schedule)
     if schedules and app.conf.beat_schedule:
         notes.add(settings.locate("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)
-    is_django = "DJANGO_SETTINGS_MODULE" in os.environ if is_django is None else is_django
+    is_django = "DJANGO_SETTINGS_MODULE" in os.environ
     queues = _queues(app, jobs.values(), schedules)
     if app.conf.worker_concurrency and len(queues) > 1:
         text = f"worker_concurrency={app.conf.worker_concurrency} now applies to each queue, not to the whole worker."
