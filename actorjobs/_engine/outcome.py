@@ -89,7 +89,7 @@ def classify(error: BaseException, reason: CancelReason | None, budget: RetryBud
     concurrent cancellation. The error's traceback is dropped afterward.
     """
     try:
-        return _classify(_unwrap_flow_control(error), reason, budget)
+        return classify_with_traceback(error, reason, budget)
     finally:
         clear_frames(error)
 
@@ -109,7 +109,9 @@ async def classify_each(
     return classified
 
 
-def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
+def classify_with_traceback(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
+    """Like `classify`, but keep the traceback, so that the error can be raised again."""
+    error = _unwrap_flow_control(error)
     match error:
         case Cancel():
             return AttemptResult(outcome=Outcome.CANCELED, error=truncate_error(error))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, event
@@ -37,6 +37,34 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     _listen()
     transaction = session.get_nested_transaction() or session.get_transaction()
     session.info.setdefault(_CALLBACKS, []).append((transaction, call))
+
+
+def watch_transaction(tx: object, call: Callable[[bool], object]) -> None:
+    """Like `after_transaction`, but also watch a connection, for the test doubles.
+
+    A connection reports a commit before it happens, which is too early to notify workers.
+    """
+    connection = getattr(tx, "sync_connection", tx)
+    if not isinstance(connection, Connection):
+        after_transaction(tx, call)
+        return
+    later_savepoints = 0
+    has_ended = False
+
+    def on_event(name: str, *_: object) -> None:
+        nonlocal later_savepoints, has_ended
+        if name == "savepoint":
+            later_savepoints += 1
+        elif name.endswith("_savepoint") and later_savepoints:
+            later_savepoints -= 1
+        elif name != "release_savepoint" and not has_ended:
+            has_ended = True
+            call(name == "commit")
+
+    if not connection.in_transaction():
+        connection.begin()
+    for name in ("commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
+        event.listen(connection, name, partial(on_event, name))
 
 
 def listen_to_sessions() -> None:

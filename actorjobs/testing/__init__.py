@@ -9,13 +9,15 @@ from actorjobs._imports import export_lazily
 
 if TYPE_CHECKING:
     from actorjobs.testing._context import FakeContext, FakeFields, fake_context
-    from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, OnError, RecordingDispatcher
+    from actorjobs.testing._inline import InlineDispatcher, OnError
+    from actorjobs.testing._recording import Dispatched, RecordingDispatcher
 else:  # pytest imports this package in every session, to load the plugin.
     __getattr__, __dir__ = export_lazily(
         __name__,
         {
             "_context": "FakeContext FakeFields fake_context",
-            "_dispatchers": "Dispatched InlineDispatcher OnError RecordingDispatcher",
+            "_inline": "InlineDispatcher OnError",
+            "_recording": "Dispatched RecordingDispatcher",
         },
     )
 

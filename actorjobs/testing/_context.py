@@ -1,9 +1,13 @@
 """A `JobContext` without a runtime, for tests that call a handler directly."""
 
+# The context supplies the results of its recorder's runs.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from typing import Any, TypedDict, TypeVar, overload
 
@@ -13,7 +17,6 @@ from actorjobs import _codec as codec
 from actorjobs._jobs.context import C, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
-from actorjobs._jobs.dispatch.routing import with_step_key
 from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
@@ -22,8 +25,9 @@ from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
-from actorjobs._runtime.inline.journal import MemoryJournal, RunOutcome
-from actorjobs._runtime.inline.perform import LocalBackend
+from actorjobs._runtime.inline.journal import MemoryJournal
+from actorjobs._runtime.inline.perform import LocalBackend, find_outcome
+from actorjobs.testing._recording import RecordingDispatcher
 
 AppT = TypeVar("AppT")
 R = TypeVar("R")
@@ -78,13 +82,9 @@ class FakeContext(DurableContext[C]):
 
     Create it with `fake_context()`. It works for plain and durable handlers. Calling a
     durable job again with the same context resumes from the recorded steps.
-
-    Attributes:
-        dispatches: The envelopes that the handler dispatched through the context, in
-            order.
     """
 
-    __slots__ = ("_keys", "_local_backend", "_outcomes", "_results", "dispatches")
+    __slots__ = ("_local_backend", "_recorder", "_results")
 
     def __init__(self, app: C, fields: FakeFields) -> None:
         unknown = set(fields) - set(FakeFields.__annotations__)
@@ -112,12 +112,16 @@ class FakeContext(DurableContext[C]):
             cancel_reason=fields.get("cancel_reason"),
             _checkpoint=codec.encode(state, what="state") if state else None,
         )
-        self.dispatches: list[Envelope] = []
-        self._keys: dict[str, str] = {}
-        self._outcomes: dict[str, RunOutcome] = {}
-        backend = MemoryJournal(self._find_outcome, fields.get("messages", {}))
+        self._recorder = RecordingDispatcher()
+        self._recorder._runs.add_running(run_id)
+        backend = MemoryJournal(partial(find_outcome, self._recorder), fields.get("messages", {}))
         attach_journal(self, backend, JournalOptions(None, Retry(self.max_attempts)))
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
+
+    @property
+    def dispatches(self) -> list[Envelope]:
+        """The envelopes that the handler dispatched through the context, in order."""
+        return [dispatch.envelope for dispatch in self._recorder.dispatches]
 
     @property
     def progress_updates(self) -> list[tuple[float, str | None]]:
@@ -153,18 +157,12 @@ class FakeContext(DurableContext[C]):
         self._journal.notify(Signal.CANCEL)
 
     async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
-        envelope = with_step_key(request.envelope)
-        run_id = self._keys.setdefault(f"{envelope.job}/{envelope.idempotency_key or envelope.id}", envelope.id)
-        if run_id == envelope.id:
-            self.dispatches.append(envelope)
-            for result in islice(self._results.get(envelope.job, iter(())), 1):
-                self._outcomes[run_id] = RunOutcome(
-                    RunState.SUCCEEDED, result_codec(result.__class__).with_limit(codec.MAX_SIZE).encode(result)[0]
-                )
-        return RunHandle(run_id, job=envelope.job, decode=request.decode, existing=run_id != envelope.id)
-
-    async def _find_outcome(self, run_id: str) -> RunOutcome | None:
-        return self._outcomes.get(run_id)
+        handle = await request.send(self._recorder)
+        if not handle.existing:
+            for result in islice(self._results.get(request.envelope.job, iter(())), 1):
+                value = result_codec(result.__class__).with_limit(codec.MAX_SIZE).encode(result)[0]
+                self._recorder._runs[handle.id].enter(RunState.SUCCEEDED, "succeeded", result=value)
+        return handle
 
 
 @overload

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._jobs.context import split_results
 from actorjobs._store.limits import chunks
-from actorjobs.testing import InlineDispatcher, fake_context
+from actorjobs.testing import fake_context
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 from tests.features.chunked_jobs import InClass, Item, Receipt, in_child, in_thread, on_loop, process
@@ -371,9 +371,8 @@ async def test_the_span_of_a_call_links_to_the_span_of_each_run(sqlite_url: str)
 
 
 @every_handler
-async def test_inline_dispatch_performs_a_chunk_of_one(job: Any) -> None:
-    with InlineDispatcher():
-        assert (await (await job.dispatch(Item(n=7))).result()).chunk == [7]
+async def test_perform_envelope_performs_a_chunk_of_one(job: Any) -> None:
+    assert (await aj.Runtime(jobs=[job]).perform_envelope(job.envelope(Item(n=7)))).chunk == [7]
 
 
 async def test_a_fake_context_stands_for_every_member() -> None:

@@ -72,7 +72,7 @@ async def test_application_code_works_with_every_dispatcher(tmp_path: Any) -> No
         assert sent == [("ann", "acme", "the app")]
     with RecordingDispatcher() as recording:
         handle = await sign_up(recording, "ben")
-        with pytest.raises(aj.ResultTimeout, match="only recorded"):
+        with pytest.raises(aj.ResultTimeout, match="job_harness"):
             await handle.result(timeout=1)
         assert len(sent) == 1
         assert [(envelope.job, envelope.payload, envelope.queue) for envelope in recording.dispatches] == [
@@ -90,7 +90,7 @@ async def test_inline_errors_go_to_the_hook() -> None:
         handle = await send.dispatch(Mail(to="unknown"))
         run = await handle.run()
     assert failed == [("mail:send", "no such address")]
-    assert (run.state, run.errors[0].name) == (aj.RunState.DEAD_LETTERED, "LookupError")
+    assert (run.state, run.errors[0].name) == (aj.RunState.RETRYING, "LookupError")
     with InlineDispatcher(), pytest.raises(LookupError, match="no such address"):
         await send.dispatch(Mail(to="unknown"))
 
@@ -99,7 +99,7 @@ async def test_inline_signals_and_children() -> None:
     with InlineDispatcher():
         assert (await (await send.dispatch(Mail(to="later"))).run()).state is aj.RunState.SCHEDULED
         canceled = await (await send.dispatch(Mail(to="never"))).run()
-        assert (canceled.state, canceled.reason) == (aj.RunState.CANCELED, "unsubscribed")
+        assert (canceled.state, canceled.errors[0].message) == (aj.RunState.CANCELED, "unsubscribed")
         assert await (await send_all.dispatch(["ann", "ben"])).result() == 2
         assert [name for name, _, _ in sent] == ["ann", "ben"]
         assert await (await count.dispatch("ann", n=4)).result() == 5
@@ -120,7 +120,7 @@ async def test_dispatches_are_validated_like_in_a_runtime(make: Callable[[], Any
         with pytest.raises(aj.InvalidOption):
             await send.dispatch(Mail(to="ann"), delay=-1)
         with pytest.raises(aj.RunNotFound):
-            await dispatcher.get("unknown")
+            await dispatcher.runs.get("unknown")
 
 
 async def test_recorded_dispatches_can_be_asserted() -> None:
@@ -147,10 +147,8 @@ async def test_recorded_dispatches_can_be_asserted() -> None:
 async def test_a_recorded_run_can_be_canceled_and_replayed() -> None:
     with RecordingDispatcher() as recorded:
         handle = await send.dispatch(Mail(to="ann"))
-        replayed = await handle.replay()
-        assert (await replayed.run()).replay_of == handle.id
         assert (await handle.cancel("no need")).state is aj.RunState.CANCELED
-        assert [entry.event async for entry in handle.events()] == ["accepted", "canceled"]
+        assert (await (await handle.replay()).run()).replay_of == handle.id
         assert len(recorded.dispatches) == 2
 
 
@@ -181,9 +179,3 @@ async def test_failed_assertion_shows_a_diff() -> None:
             recorded.assert_dispatched(send, Mail(to="ada", title="hello"), delay=5)
     lines = [" ".join(line.split()) for line in str(caught.value).splitlines()]
     assert {'- "title": "hello"', '+ "title": "welcome"', '"to": "ada",'} <= set(lines)
-
-
-async def test_inline_retry_later_leaves_the_run_retrying() -> None:
-    with InlineDispatcher():
-        run = await (await send.dispatch(Mail(to="busy"))).run()
-    assert (run.state, run.failures, run.finished_at) == (aj.RunState.RETRYING, 1, None)

@@ -201,6 +201,7 @@ class Scheduler:
             return self._backend.skip(min(delays, default=None))
         except ActorJobsError as error:
             error.add_note(f"It is blocked in: {', '.join(blocker.name for blocker in blockers)}.")
+            error.__cause__ = next((blocker.failure.error for blocker in blockers if blocker.failure), None)
             self._gate.fail(error)
             return True
 

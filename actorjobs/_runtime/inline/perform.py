@@ -1,6 +1,6 @@
 """Run a handler in the calling process, without a worker or a store.
 
-`Runtime.perform_envelope` and `InlineDispatcher` call `perform_inline`. `FakeContext`
+`Runtime.perform_envelope` and `InlineDispatcher` both use `call_inline`. `FakeContext`
 uses the same in-memory backend, but the test calls the handler itself.
 """
 
@@ -20,6 +20,7 @@ from anyio import CapacityLimiter
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
+from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
@@ -28,14 +29,14 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.middleware import Middleware
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import override_retry
+from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline.journal import MemoryJournal, RunOutcome
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
-from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid, ResultTimeout
+from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, PayloadInvalid, ResultInvalid, ResultTimeout
 
 
 class LocalBackend:
@@ -86,11 +87,10 @@ async def perform_inline(
     dispatcher: Dispatcher,
     app: Any,
     middleware: Sequence[Middleware] = (),
-    stream: list[StreamEntry] | None = None,
 ) -> Any:
     """Call the handler once, ignoring `isolation=`. A chunk has only this run.
 
-    Exceptions from the handler propagate. Its stream entries are appended to `stream`.
+    Exceptions from the handler propagate.
 
     Returns:
         The handler's result.
@@ -101,19 +101,33 @@ async def perform_inline(
         AttemptTimedOut: The handler exceeded the envelope's timeout.
         IgnoredCancellation: The handler kept running after its timeout.
     """
-    constructor_args = codec.encode(envelope.constructor_args) if envelope.constructor_args else None
-    bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
-    ctx = _build_context(definition, envelope, app, stream)
-    if isinstance(ctx, DurableContext):
-        retry = definition.retry if envelope.retry is None else override_retry(definition.retry, envelope.retry)
-        options = JournalOptions(
-            definition,
-            retry,
-            envelope.timeout,
-            payload=codec.encode(envelope.payload),
-            constructor_args=constructor_args,
-        )
-        attach_journal(ctx, MemoryJournal(partial(_find_outcome, dispatcher)), options)
+    journal = MemoryJournal(partial(find_outcome, dispatcher))
+    ctx = build_context(definition, envelope, app, LocalBackend(portal_loop()), journal)
+    outcome = await call_inline(definition, envelope, ctx, dispatcher=dispatcher, middleware=middleware)
+    try:
+        if isinstance(outcome, BaseException):
+            raise outcome
+        if outcome.error is not None:
+            raise ResultInvalid(outcome.error.message)
+        return None if outcome.value is None else definition.decode_result(orjson.loads(outcome.value))
+    finally:
+        del outcome  # Break the reference cycle from the error's traceback through this frame.
+
+
+async def call_inline(
+    definition: Definition,
+    envelope: Envelope,
+    ctx: JobContext[Any],
+    *,
+    dispatcher: Dispatcher,
+    middleware: Sequence[Middleware] = (),
+) -> CallResult:
+    """Call the handler within its timeout, and return its result or its error."""
+    constructor_args = encode_constructor_args(envelope)
+    try:
+        bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
+    except PayloadInvalid as error:
+        return error
     if definition.chunk is not None:
         bound = Payloads([bound])
         ctx = ChunkContext([ctx])
@@ -127,20 +141,13 @@ async def perform_inline(
         ctx.cancel_reason = CancelReason.TIMEOUT
         _cancel(task, definition)
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
-            raise IgnoredCancellation("The handler was canceled after its timeout but kept running.")
+            return IgnoredCancellation("The handler was canceled after its timeout but kept running.")
     outcome = await task
     if isinstance(outcome, AttemptResult) and outcome.members:
         [outcome] = outcome.members
-    try:
-        if isinstance(outcome, AttemptResult):
-            if outcome.error is not None:
-                raise ResultInvalid(outcome.error.message)
-            return None if outcome.value is None else definition.decode_result(orjson.loads(outcome.value))
-        if timed_out and isinstance(outcome, asyncio.CancelledError):
-            raise AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
-        raise outcome
-    finally:
-        del task, outcome  # Break the reference cycle from the error's traceback through this frame.
+    if timed_out and isinstance(outcome, asyncio.CancelledError):
+        return AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
+    return outcome
 
 
 async def _wait(task: asyncio.Task[Any], definition: Definition, timeout: float | None) -> tuple[set[Any], set[Any]]:
@@ -163,7 +170,7 @@ def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     task.add_done_callback(lambda _task: timer.cancel())
 
 
-async def _find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | None:
+async def find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | None:
     """Wait for another run. A test dispatcher has already performed it, or never will."""
     try:
         run = await dispatcher.runs.wait(run_id, None)
@@ -172,12 +179,20 @@ async def _find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | Non
     return RunOutcome(run.state, run.result)
 
 
-def _build_context(
-    definition: Definition, envelope: Envelope, app: Any, stream: list[StreamEntry] | None
+def get_retry(definition: Definition, envelope: Envelope) -> Retry:
+    return definition.retry if envelope.retry is None else override_retry(definition.retry, envelope.retry)
+
+
+def encode_constructor_args(envelope: Envelope) -> str | None:
+    return codec.encode(envelope.constructor_args) if envelope.constructor_args else None
+
+
+def build_context(
+    definition: Definition, envelope: Envelope, app: Any, backend: LocalBackend, journal: MemoryJournal
 ) -> JobContext[Any]:
     timeout = None if definition.is_durable else envelope.timeout
     deadline = None if timeout is None else datetime.now(UTC) + timedelta(seconds=timeout)
-    return (DurableContext if definition.is_durable else JobContext)(
+    ctx = (DurableContext if definition.is_durable else JobContext)(
         run_id=envelope.id,
         job=envelope.job,
         queue=envelope.queue,
@@ -189,7 +204,17 @@ def _build_context(
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _backend=LocalBackend(portal_loop(), stream),
+        _backend=backend,
         _meta=codec.encode(envelope.meta),
         _max_size=definition.max_size,
     )
+    if isinstance(ctx, DurableContext):
+        options = JournalOptions(
+            definition,
+            get_retry(definition, envelope),
+            envelope.timeout,
+            payload=codec.encode(envelope.payload),
+            constructor_args=encode_constructor_args(envelope),
+        )
+        attach_journal(ctx, journal, options)
+    return ctx

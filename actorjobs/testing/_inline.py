@@ -1,0 +1,238 @@
+"""The dispatcher that performs runs during their dispatch."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import TracebackType
+from typing import Any
+
+from actorjobs._codec import decode, encode
+from actorjobs._codec.redaction import Redactor
+from actorjobs._engine.outcome import CallResult, RetryBudget, classify_with_traceback
+from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.routing import inherited_fields
+from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, decide
+from actorjobs._model.run import (
+    Accepted,
+    Attempt,
+    Envelope,
+    Outcome,
+    RunState,
+    progress_report,
+)
+from actorjobs._model.transaction import Transaction
+from actorjobs._runtime.inline.journal import MemoryJournal
+from actorjobs._runtime.inline.perform import (
+    LocalBackend,
+    build_context,
+    call_inline,
+    encode_constructor_args,
+    find_outcome,
+    get_retry,
+)
+from actorjobs._support.framework_hooks import find_open_transaction, share_test_transaction
+from actorjobs._tasks import portal_loop, run_in_new_loop
+from actorjobs.errors import (
+    InvalidOption,
+    ResultInvalid,
+    RetryLater,
+    TransactionRolledBack,
+)
+from actorjobs.testing._dispatcher import BaseDispatcher, watch_transaction
+from actorjobs.testing._runs import MemoryRun, NeedsHarness
+
+OnError = Callable[[BaseException, str], None]
+"""A callback that receives a handler's exception and the job name."""
+
+
+class InlineDispatcher(BaseDispatcher):
+    """A dispatcher that performs the first attempt of each due run during the dispatch.
+
+    It needs no database or worker. A run that is delayed, snoozed, or to be retried
+    keeps waiting, and its `result()` raises `ResultTimeout`.
+
+    Batches, limits, chunks, isolation, and durable handlers that have to wait raise
+    `InvalidOption`. So does leaving the block after a transaction has rolled back a run
+    that was already performed. Use `JobHarness` for all of these.
+
+    Example:
+        ```python
+        with InlineDispatcher(app=services):
+            handle = await send_welcome.dispatch(user_id=42)
+            await handle.result()
+        ```
+    """
+
+    def __init__(self, *, jobs: Iterable[Any] = (), app: Any = None, on_error: OnError | None = None) -> None:
+        """Create an inline dispatcher.
+
+        Args:
+            jobs: Jobs that cannot be found by their import path, such as jobs defined
+                inside a function. Module-level jobs are found automatically.
+            app: The value of `ctx.app`.
+            on_error: A callback that receives the exception and the job name when a
+                handler fails. By default, the outermost dispatch call raises the
+                exception.
+        """
+        super().__init__(jobs)
+        self._app = app
+        self._on_error = on_error
+        self._errors: list[tuple[BaseException, str]] = []
+        self._rolled_back_jobs: list[str] = []
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        super().__exit__(kind, error, trace)
+        if self._rolled_back_jobs and error is None:
+            raise NeedsHarness(f"rolling back a dispatch of {self._rolled_back_jobs.pop()!r} after performing it")
+
+    def _check(self, envelope: Envelope, definition: Definition | None) -> None:
+        if definition is None:
+            raise InvalidOption(f"Cannot find job {envelope.job!r}. Register it with InlineDispatcher(jobs=[...]).")
+        for option in ("limits", "chunk", "isolation"):
+            if getattr(definition, option):
+                raise NeedsHarness(f"performing {envelope.job!r}, which has {option}=")
+        super()._check(envelope, definition)
+
+    def _discard(self, run_ids: Sequence[str]) -> None:
+        runs = [self._runs[run_id].run for run_id in run_ids]
+        self._rolled_back_jobs += (run.job for run in runs if run.attempt)
+        super()._discard(run_ids)
+
+    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        return await self._perform_all(await super()._accept_many(envelopes, tx=tx))
+
+    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        bridge = find_open_transaction()
+        call = run_in_new_loop if bridge is None else bridge.call_async
+        return call(partial(self._perform_all, super()._accept_many_sync(envelopes, tx)))
+
+    async def _perform_all(self, results: Sequence[Accepted]) -> Sequence[Accepted]:
+        """Perform the runs and those that they unblock, then report their errors."""
+        pending = [self._runs[result.run_id] for result in results if not result.existing]
+        while pending:
+            for stored in pending:
+                if stored.run.state is RunState.QUEUED:
+                    async with share_test_transaction():
+                        await self._perform(stored, self._definitions[stored.run.job])
+            pending = self._runs.unblock()
+        # The error of a child run must not reach its parent's handler.
+        if not self._runs.is_running(inherited_fields().get("parent")):
+            errors, self._errors = self._errors, []
+            for error, job in errors:
+                if self._on_error is None or isinstance(error, NeedsHarness):
+                    raise error
+                self._on_error(error, job)
+        return results
+
+    async def _perform(self, stored: MemoryRun, definition: Definition) -> None:
+        now = datetime.now(UTC)
+        stored.enter(RunState.RUNNING, "started", attempt=1, claimed_at=now, attempted_at=now)
+        envelope = stored.envelope.model_copy(update={"payload": stored.run.payload})
+        backend = _Backend(stored, definition)
+        journal = _Journal(partial(find_outcome, self))
+        ctx = build_context(definition, envelope, self._app, backend, journal)
+        returned = backend.conclude(await call_inline(definition, envelope, ctx, dispatcher=self))
+        stored.has_journal = bool(journal.entries)
+        # A journal drops the traceback of an error that it handles itself.
+        traceback = returned.__traceback__ if isinstance(returned, BaseException) else None
+        result = _classify(returned, definition, envelope, ContextInternals(ctx))
+        _settle(stored, result)
+        if isinstance(returned, AttemptResult):
+            if returned.error is not None:
+                self._errors.append((ResultInvalid(returned.error.message), envelope.job))
+        elif result.outcome in (Outcome.FAILED, Outcome.TIMED_OUT) and not isinstance(returned, RetryLater):
+            self._errors.append((returned.with_traceback(traceback), envelope.job))
+
+
+class _Journal(MemoryJournal):
+    def skip(self, seconds: float | None) -> bool:
+        if seconds != 0:
+            raise NeedsHarness("a durable handler that sleeps, waits, or delays the retry of a step")
+        return True
+
+
+class _Backend(LocalBackend):
+    """An `AttemptBackend` that updates an in-memory run."""
+
+    def __init__(self, stored: MemoryRun, definition: Definition) -> None:
+        super().__init__(portal_loop(), stored.stream)
+        self._stored = stored
+        self._definition = definition
+        self._committed: list[AttemptResult] = []
+
+    async def save_progress(self, fraction: float, message: str | None) -> None:
+        stored = self._stored
+        stored.update(progress={"fraction": fraction, "message": message}, progress_at=datetime.now(UTC))
+        stored.history[:] = [entry for entry in stored.history if entry.event != "progress"]  # Only the last is kept.
+        stored.record("progress", RunState.RUNNING, **progress_report(stored.run) or {})
+
+    async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
+        self._stored.update(checkpoint=decode(encode(dict(state))), progress_at=datetime.now(UTC))
+
+    async def complete_in(self, tx: Transaction, result: Any) -> None:
+        success = AttemptResult(outcome=Outcome.SUCCEEDED, value=self._definition.encode_result(result))
+        watch_transaction(tx, lambda is_committed: self._committed.append(success) if is_committed else None)
+        await super().complete_in(tx, result)
+
+    def conclude(self, returned: CallResult) -> CallResult:
+        """Let the transaction of `complete_in` decide the outcome, if there is one."""
+        if self._committed:
+            return self._committed[0]
+        if self.completions and isinstance(returned, AttemptResult):
+            return TransactionRolledBack("The handler returned without committing the transaction of complete_in().")
+        return returned
+
+
+def _classify(returned: CallResult, definition: Definition, envelope: Envelope, ctx: ContextInternals) -> AttemptResult:
+    result = returned if ctx.supervisor is None else ctx.supervisor.conclude(returned)
+    if isinstance(result, BaseException):
+        constructor_args = encode_constructor_args(envelope)
+        budget = RetryBudget(
+            retry=get_retry(definition, envelope),
+            backoff_override=lambda failures, error: definition.backoff_override(failures, error, constructor_args),
+            random=random.random,
+            failures=0,
+            elapsed=0.0,
+        )
+        result = ctx.redact(classify_with_traceback(result, ctx.context.cancel_reason, budget))
+    redactor = Redactor(definition.hidden_fields, envelope.payload, envelope.constructor_args)
+    return replace(result, error=result.error and redactor.recorded_error(result.error))
+
+
+def _settle(stored: MemoryRun, result: AttemptResult) -> None:
+    run = stored.run
+    now = datetime.now(UTC)
+    decision = decide(AttemptCounters(max_attempts=run.max_attempts), result)
+    error = result.error and replace(result.error, attempt=1, attempted_at=now)
+    if decision.state in WAITING:
+        stored.update(available_at=now + timedelta(seconds=decision.delay))
+    if result.suspension is not None and result.suspension.payload is not None:
+        stored.update(payload=decode(result.suspension.payload), generation=2)
+    stored.enter(
+        decision.state,
+        result.outcome.value,
+        failures=decision.failures,
+        reason=decision.reason,
+        result=decode(result.value or "null"),
+        errors=() if error is None else (error,),
+    )
+    attempt = Attempt(
+        run_id=run.id,
+        number=1,
+        outcome=result.outcome,
+        started_at=run.attempted_at,
+        ended_at=now,
+        worker="inline",
+        actor=None,
+        error=error,
+        trace_id=run.trace_id,
+        span_id=None,
+    )
+    stored.attempts.append(attempt)

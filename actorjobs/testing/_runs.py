@@ -1,0 +1,310 @@
+"""The in-memory runs of the test doubles.
+
+They behave like stored runs, or raise `NeedsHarness`. `tests/testing/test_contract.py`
+compares the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import fields, replace
+from datetime import UTC, datetime
+from operator import attrgetter
+from typing import Any
+
+from actorjobs._codec import decode, encode
+from actorjobs._jobs.dispatch.request import run_failed_error
+from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.versions.links import merge_result
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.run import (
+    BLOCKED_UNTIL,
+    Accepted,
+    Attempt,
+    Envelope,
+    HistoryEntry,
+    Run,
+    RunState,
+    describe_state,
+    new_id,
+    progress_report,
+)
+from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
+from actorjobs._store.sql.new_rows import add_timestamps, envelope_to_row
+from actorjobs.errors import (
+    DuplicateRun,
+    IdempotencyConflict,
+    InvalidOption,
+    ResultTimeout,
+    RunNotFound,
+)
+
+_SHARED_FIELDS = [field.name for field in fields(Run) if field.name in {*Envelope.model_fields, "trace_id"}]
+_FINISH_FIELDS = {
+    RunState.SUCCEEDED: "completed_at",
+    RunState.DEAD_LETTERED: "failed_at",
+    RunState.CANCELED: "canceled_at",
+}
+
+
+class NeedsHarness(InvalidOption):
+    """A test double cannot behave as a runtime would."""
+
+    def __init__(self, feature: str) -> None:
+        super().__init__(f"A test double does not support {feature}. Use the job_harness fixture instead.")
+
+
+class MemoryRun:
+    """A run with its envelope, attempts, history, and stream."""
+
+    def __init__(self, envelope: Envelope) -> None:
+        row = add_timestamps((envelope, envelope_to_row(envelope)), datetime.now(UTC), lambda time: time)
+        self.envelope = envelope
+        self.fingerprint: str | None = row["fingerprint"]
+        self.key_expires_at: datetime | None = row["key_expires_at"]
+        self._due_at: datetime = row["available_at"]
+        self.run = Run(
+            **{name: getattr(envelope, name) for name in _SHARED_FIELDS},
+            **{name: row[name] for name in ("inserted_at", "expires_at", "unique_digest")},
+            namespace="test",
+            state=RunState.SCHEDULED if envelope.after else RunState(row["state"]),
+            available_at=BLOCKED_UNTIL if envelope.after else self._due_at,
+            uniqueness_config=row["uniqueness_config"] and decode(row["uniqueness_config"]),
+        )
+        self.has_journal = False
+        self.attempts: list[Attempt] = []
+        self.stream: list[StreamEntry] = []
+        self.history: list[HistoryEntry] = []
+        self.record("accepted", self.run.state)
+
+    def update(self, **changes: Any) -> None:
+        self.run = replace(self.run, **changes)
+
+    def record(self, event: str, state: RunState, **detail: Any) -> None:
+        entry = HistoryEntry(at=datetime.now(UTC), event=event, state=state, attempt=self.run.attempt, detail=detail)
+        self.history.append(entry)
+
+    def enter(self, state: RunState, event: str, **changes: Any) -> None:
+        """Change the state, and record the event in the history."""
+        if state in _FINISH_FIELDS:
+            changes[_FINISH_FIELDS[state]] = datetime.now(UTC)
+        self.update(state=state, **changes)
+        self.record(event, state)
+
+    def unblock(self, dependencies: Sequence[Run]) -> None:
+        payload = encode(self.run.payload)
+        for after, run in zip(self.envelope.after, dependencies, strict=True):
+            if after.input_fields is not None:
+                payload = merge_result(payload, after.input_fields, encode(run.result))
+        state = RunState.SCHEDULED if self._due_at > self.run.inserted_at else RunState.QUEUED
+        self.update(state=state, available_at=self._due_at, payload=decode(payload))
+        self.history[0] = replace(self.history[0], state=state)
+
+
+class MemoryRuns:
+    """The rules for accepting runs, and the methods that a `RunHandle` calls."""
+
+    def __init__(self, dispatch: Callable[[Envelope], Awaitable[Accepted]]) -> None:
+        self._dispatch = dispatch
+        self._runs: dict[str, MemoryRun] = {}
+        self._blocked: dict[str, MemoryRun] = {}
+
+    def __getitem__(self, run_id: str) -> MemoryRun:
+        if run_id not in self._runs:
+            raise RunNotFound(f"Run {run_id} was not dispatched through this test double.")
+        return self._runs[run_id]
+
+    def is_running(self, run_id: str | None) -> bool:
+        return run_id in self._runs and self[run_id].run.state is RunState.RUNNING
+
+    def add_running(self, run_id: str) -> None:
+        """Add the run of a fake context, so that its children can depend on it."""
+        self._runs[run_id] = MemoryRun(Envelope(job="fake:job", queue="default"))
+        self[run_id].enter(RunState.RUNNING, "started", id=run_id, attempt=1)
+
+    def add_all(self, envelopes: Sequence[Envelope]) -> list[Accepted]:
+        """Resolve each envelope to a new or an existing run, atomically."""
+        results: list[Accepted] = []
+        resolved: dict[str, str] = {}
+        with ExitStack() as undo:
+            for envelope in envelopes:
+                # An earlier link of a chain may have resolved to an existing run.
+                after = tuple(link.model_copy(update={"id": resolved.get(link.id, link.id)}) for link in envelope.after)
+                accepted = self._add(MemoryRun(envelope.model_copy(update={"after": after})))
+                if not accepted.existing:
+                    undo.callback(self.discard, envelope.id)
+                resolved[envelope.id] = accepted.run_id
+                results.append(accepted)
+            undo.pop_all()
+        return results
+
+    def _add(self, new: MemoryRun) -> Accepted:
+        envelope = new.envelope
+        if envelope.batch is not None:
+            raise NeedsHarness("batches")
+        if any(after.id not in self._runs for after in envelope.after):
+            raise NeedsHarness("after= with a run that was not dispatched through it")
+        if envelope.id in self._runs:
+            return Accepted(run_id=envelope.id, existing=True)
+        first = self._find_latest(new, "idempotency_key")
+        holder = first and self._find_key_holder(first, new)
+        existing = holder if holder and not _frees_key(holder, envelope) else self._find_duplicate(new)
+        if existing is not None:
+            return Accepted(run_id=existing.run.id, existing=True)
+        predecessor = holder or self._runs.get(envelope.replay_of or "")
+        if predecessor is not None and predecessor.has_journal:
+            raise NeedsHarness("repeating a durable run")
+        if predecessor is not None:
+            predecessor.update(replayed_as=envelope.id)
+        if first is not None:
+            first.update(idempotency_key=None)
+            first.record("key_released", first.run.state, to=envelope.id)
+        self._runs[envelope.id] = new
+        if envelope.after:
+            self._blocked[envelope.id] = new
+        return Accepted(run_id=envelope.id, existing=False)
+
+    def _find_latest(self, new: MemoryRun, key: str) -> MemoryRun | None:
+        """Return the latest run of the same job and tenant that has the same `key` field."""
+        identify = attrgetter("tenant", "job", key)
+        candidates = () if getattr(new.run, key) is None else reversed(self._runs.values())
+        return next((other for other in candidates if identify(other.run) == identify(new.run)), None)
+
+    def _find_key_holder(self, first: MemoryRun, new: MemoryRun) -> MemoryRun | None:
+        """Return the run that now does the work of `first`, unless its key has expired."""
+        if first.key_expires_at is not None and first.key_expires_at <= new.run.inserted_at:
+            return None
+        holder = self._follow(first.run.id)
+        if first.fingerprint != new.fingerprint and not _frees_key(holder, new.envelope):
+            raise IdempotencyConflict(
+                f"The idempotency key is already used by run {first.run.id} of {new.run.job}, which has a different "
+                "payload. Use a new key for new work.",
+                run_id=first.run.id,
+            )
+        return holder
+
+    def _find_duplicate(self, new: MemoryRun) -> MemoryRun | None:
+        duplicate = self._find_latest(new, "unique_digest")
+        if duplicate is None:
+            return None
+        run = duplicate.run
+        rule = Unique.from_json(new.envelope.unique)
+        if run.state in (REOPENABLE if rule.period else TERMINAL):
+            return None
+        if rule.on_conflict == "replace" or (rule.while_ == "queued" and run.attempt):
+            raise NeedsHarness("replacing a unique run")
+        if rule.on_conflict == "raise":
+            raise DuplicateRun(
+                f"Run {run.id} of {run.job} {describe_state(run.state)} and holds the same unique key. "
+                "Wait for it to finish, or cancel it.",
+                run_id=run.id,
+            )
+        return duplicate
+
+    def discard(self, run_id: str) -> None:
+        """Undo a dispatch."""
+        del self._runs[run_id]
+        self._blocked.pop(run_id, None)
+        for other in self._runs.values():
+            if other.run.replayed_as == run_id:
+                other.update(replayed_as=None)
+            if other.history[-1].detail.get("to") == run_id:
+                other.history.pop()
+                other.update(idempotency_key=other.envelope.idempotency_key)
+
+    def _follow(self, run_id: str) -> MemoryRun:
+        """Return a run, or the run that has superseded it after a failure."""
+        run = self[run_id].run
+        return self._follow(run.replayed_as) if run.state in REOPENABLE and run.replayed_as else self[run_id]
+
+    def _dependencies(self, dependent: MemoryRun) -> list[Run]:
+        return [self._follow(after.id).run for after in dependent.envelope.after]
+
+    def unblock(self) -> list[MemoryRun]:
+        """Cancel the dependents of canceled runs, and return the runs that can now proceed."""
+        unblocked: list[MemoryRun] = []
+        for dependent in self._blocked.values():
+            dependencies = self._dependencies(dependent)
+            if not dependent.run.is_blocked:
+                continue
+            if canceled := next((run.id for run in dependencies if run.state is RunState.CANCELED), None):
+                dependent.enter(RunState.CANCELED, "canceled", reason=f"it waited for {canceled}, which was canceled")
+            elif all(run.state is RunState.SUCCEEDED for run in dependencies):
+                dependent.unblock(dependencies)
+                unblocked.append(dependent)
+        self._blocked = {run_id: other for run_id, other in self._blocked.items() if other.run.is_blocked}
+        return unblocked
+
+    def _find_current(self, run_id: str) -> Run:
+        """Return the run that now does a run's work, which may be earlier in its chain."""
+        current = self._follow(run_id)
+        if not current.run.is_blocked:
+            return current.run
+        pending = [self._find_current(run.id) for run in self._dependencies(current) if run.completed_at is None]
+        return max(pending, key=lambda run: run.state in REOPENABLE, default=current.run)
+
+    async def get(self, run_id: str) -> Run:
+        return self[run_id].run
+
+    async def wait(self, run_id: str, timeout: float | None = None) -> Run:
+        """Return a finished run without waiting, because no worker would finish another."""
+        run = self[run_id].run
+        if run.state in TERMINAL:
+            return run
+        current = self._find_current(run_id)
+        if current.state in REOPENABLE:
+            raise run_failed_error(current)
+        raise ResultTimeout(
+            f"Run {run_id} {describe_state(run.state)}, and a test double has no worker to finish it. "
+            "Use the job_harness fixture instead."
+        )
+
+    async def progress(self, run_id: str) -> Mapping[str, Any] | None:
+        return progress_report(self._find_current(run_id))
+
+    async def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
+        entries = self[run_id].stream
+        start = parse_after(after)
+        for entry in without_retracted(entries) if start is None else entries[start:]:
+            yield entry
+        await self.wait(run_id)
+
+    async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
+        for entry in self[run_id].history:
+            yield entry
+        run = await self.wait(run_id)
+        if run.state in REOPENABLE and run.replayed_as is not None:
+            async for entry in self.events(run.replayed_as):
+                yield entry
+
+    async def cancel(
+        self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
+    ) -> Run:
+        target = self[run_id]
+        if self.is_running(run_id) or (target.run.state in WAITING and target.has_journal and not force):
+            raise NeedsHarness("canceling a handler that has started")
+        if target.run.state in WAITING:
+            target.enter(RunState.CANCELED, "canceled", reason=reason)
+            self.unblock()
+        for child in [other for other in self._runs.values() if children and other.run.parent == run_id]:
+            await self.cancel(child.run.id, reason=reason, children=True, force=force)
+        return target.run
+
+    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+        envelope = self[run_id].envelope
+        if self[run_id].run.state not in TERMINAL:
+            raise NeedsHarness("replaying an unfinished run")
+        changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
+            "id": new_id(),
+            "replay_of": run_id,
+            "deduplication_key": envelope.deduplication_key or envelope.idempotency_key or run_id,
+            "delay": delay,
+            "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
+        }
+        return (await self._dispatch(envelope.model_copy(update=changes))).run_id
+
+
+def _frees_key(holder: MemoryRun, envelope: Envelope) -> bool:
+    on_failed_key = envelope.on_failed_key or ("return" if holder.has_journal else "new")
+    return holder.run.state in REOPENABLE and on_failed_key == "new"

@@ -1,0 +1,308 @@
+"""Scenarios that must have the same outcome with a runtime and with the test doubles."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+
+import actorjobs as aj
+from actorjobs._model.run import is_run_id, new_id
+from actorjobs.testing import InlineDispatcher, RecordingDispatcher, fake_context
+from actorjobs.testing.harness import JobHarness
+
+calls: list[str] = []
+engines: list[AsyncEngine] = []
+ERRORS: dict[str, Callable[[], BaseException]] = {
+    "error": lambda: LookupError("wrong password hunter2hunter2"),
+    "fail": lambda: aj.Fail("declined"),
+    "cancel": lambda: aj.Cancel("unsubscribed"),
+    "snooze": lambda: aj.Snooze(60),
+    "retry later": lambda: aj.RetryLater(60),
+}
+
+
+class Order(BaseModel):
+    action: str = "succeed"
+    password: str = "hunter2hunter2"
+
+
+@aj.job("contract:work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(60)))
+async def work(order: Order, ctx: aj.JobContext) -> Order:
+    calls.append(order.action)
+    if order.action in ERRORS:
+        raise ERRORS[order.action]()
+    match order.action:
+        case "fail once" if calls.count(order.action) == 1:
+            raise aj.Fail("declined")
+        case "report":
+            await ctx.progress(0.5, "Halfway")
+            await ctx.checkpoint(page=2)
+            await ctx.write_stream("text")
+        case "invalid result":
+            return object()
+        case "failing child":
+            await work.dispatch(Order(action="fail"))
+        case "later child":
+            await work.dispatch(Order(), after=ctx.run_id)
+            calls.append("returning")
+        case "commit" | "no commit":
+            async with AsyncSession(engines[0]) as session:
+                await ctx.complete_in(session, Order(action="committed"))
+                if order.action == "commit":
+                    await session.commit()
+    return Order(action="done")
+
+
+@aj.job("contract:durable")
+async def durable(order: Order, ctx: aj.DurableContext) -> None:
+    async def charge() -> None:
+        calls.append(order.action)
+        if order.action in ERRORS:
+            raise ERRORS[order.action]()
+
+    await ctx.step("charge", charge)
+    if order.action == "sleep":
+        await ctx.sleep("pause", 3600)
+    if order.action == "wait":
+        await ctx.wait_for("approval", timeout=3600)
+
+
+@dataclass
+class Subject:
+    """A runtime or a double, with a function that lets it perform its due runs."""
+
+    dispatcher: Any
+    drain: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+
+    async def dispatch(self, action: str = "succeed", job: Any = work, **options: Any) -> Any:
+        return await self.send(self.dispatcher.dispatch(job, Order(action=action), **options))
+
+    async def send(self, operation: Awaitable[Any]) -> Any:
+        try:
+            return await operation
+        except aj.ActorJobsError as error:
+            return type(error)
+        finally:
+            await self.drain()
+
+
+Scenario = Callable[[Subject], Awaitable[list[Any]]]
+
+
+def dispatching(*actions: str, **options: Any) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        return [await subject.dispatch(action, **options) for action in actions]
+
+    return scenario
+
+
+def chaining(*actions: str, cancel: bool = False, **options: Any) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        links = [(work.options(**options).step(Order(action=action)), work.step(), work.step()) for action in actions]
+        handles = [await subject.send(aj.chain(*chain).dispatch()) for chain in links]
+        if cancel:
+            await subject.send(handles[0].cancel())
+        return handles
+
+    return scenario
+
+
+async def same_envelope(subject: Subject) -> list[Any]:
+    envelope = work.envelope(Order())
+    return [await subject.send(subject.dispatcher.dispatch(envelope)) for _ in range(2)]
+
+
+async def invalid_envelope(subject: Subject) -> list[Any]:
+    changes = ({"payload": {"action": 1}}, {"priority": 10}, {"id": "7"})
+    envelopes = [work.envelope(Order()).model_copy(update=change) for change in changes]
+    return [await subject.send(subject.dispatcher.dispatch(envelope)) for envelope in envelopes]
+
+
+async def key_per_tenant(subject: Subject) -> list[Any]:
+    return [await subject.dispatch(idempotency_key="key", tenant=tenant) for tenant in "aba"]
+
+
+async def canceled_dependency(subject: Subject) -> list[Any]:
+    first = await subject.dispatch(delay=60)
+    second = await subject.dispatch(after=first)
+    await subject.send(first.cancel("no need"))
+    return [first, second]
+
+
+async def canceled_key(subject: Subject) -> list[Any]:
+    first = await subject.dispatch(delay=60, idempotency_key="key")
+    await subject.send(first.cancel())
+    return [first, await subject.dispatch(idempotency_key="key")]
+
+
+async def replay(subject: Subject) -> list[Any]:
+    first = await subject.dispatch("fail once", idempotency_key="key", tags=["a"], expires_in=600, unique=aj.Unique())
+    dependent = await subject.dispatch(after=first)
+    second = await subject.send(first.replay(reason="fixed"))
+    repeated = await subject.dispatch("fail once", idempotency_key="key")
+    return [first, dependent, second, repeated, await subject.send(second.replay(delay=60))]
+
+
+async def rejected_chain(subject: Subject) -> list[Any]:
+    await subject.dispatch(idempotency_key="taken")
+    links = [work.options(idempotency_key=key).step(Order(action=key)) for key in ("free", "taken")]
+    return [await subject.send(aj.chain(*links).dispatch()), await subject.dispatch(idempotency_key="free")]
+
+
+async def transactions(subject: Subject) -> list[Any]:
+    handles = []
+    for connect in (partial(AsyncSession, engines[0]), engines[0].connect):
+        for end in ("commit", "rollback"):
+            async with connect() as tx:
+                dispatch = partial(subject.dispatcher.dispatch, work, Order(), tx=tx, delay=60)
+                handles.append(await dispatch())
+                with suppress(LookupError):
+                    async with tx.begin_nested():
+                        handles.append(await dispatch())
+                        raise LookupError
+                await getattr(tx, end)()
+    return handles
+
+
+ACCEPTING = {
+    "options": dispatching("succeed", priority=7, tags=["a"], meta={"b": 1}, tenant="c", timeout=60, expires_in=600),
+    "delay": dispatching("succeed", delay=60),
+    "same envelope": same_envelope,
+    "invalid envelope": invalid_envelope,
+    "key": dispatching("succeed", "succeed", "other", idempotency_key="key"),
+    "key per tenant": key_per_tenant,
+    "canceled key": canceled_key,
+    "unique": dispatching("succeed", "succeed", "error", "error", unique=aj.Unique()),
+    "unique raises": dispatching("snooze", "snooze", unique=aj.Unique(on_conflict="raise")),
+    "unique while queued": dispatching("succeed", "succeed", unique=aj.Unique(while_="queued")),
+    "unique per period": dispatching("succeed", "succeed", "fail", "fail", unique=aj.Unique(period=366 * 86400)),
+    "transactions": transactions,
+}
+PERFORMING = {
+    "errors": dispatching(*ERRORS, "invalid result"),
+    "last attempt": dispatching("error", "retry later", retry=aj.Retry(attempts=1)),
+    "progress": dispatching("report"),
+    "children": dispatching("failing child", "later child"),
+    "complete_in": dispatching("commit", "no commit"),
+    "failed key": dispatching("fail", "fail", "error", "error", idempotency_key="key"),
+    "failed key is returned": dispatching("fail", "fail", idempotency_key="key", on_failed_key="return"),
+    "durable": dispatching("succeed", "cancel", job=durable),
+    "durable key": dispatching("fail", "fail", job=durable, idempotency_key="key"),
+    "chain": chaining("report", "fail", "cancel", "snooze"),
+    "chain with a key": chaining("succeed", "succeed", idempotency_key="key"),
+    "canceled chain": chaining("snooze", cancel=True),
+    "rejected chain": rejected_chain,
+    "canceled dependency": canceled_dependency,
+    "replay": replay,
+}
+UNCOMPARED_FIELDS = ("namespace", "traceparent", "trace_id", "claimed_by", "unique_digest")
+
+
+async def describe(subject: Subject, handle: Any) -> dict[str, Any]:
+    """Return all that a test can learn from a handle, without times and IDs."""
+    run = handle if isinstance(handle, type) else await subject.send(handle.run())
+    if isinstance(run, type):
+        return {"error": run}
+    fields = {name: value for name, value in asdict(run).items() if name not in UNCOMPARED_FIELDS}
+    fields = {name: isinstance(value, datetime) or is_run_id(str(value)) or value for name, value in fields.items()}
+    progress = await handle.progress()
+    fields |= {
+        "errors": [(error.name, error.attempt, "hunter2" in error.message) for error in run.errors],
+        "reason": run.reason and re.sub("[0-9a-f-]{36}", "ID", run.reason),
+        "parent": run.parent not in (None, getattr(subject.dispatcher, "run_id", None)),
+        "is_blocked": run.is_blocked,
+        "existing": handle.existing,
+        "progress()": progress and progress["fraction"],
+        "result()": await subject.send(handle.result(timeout=0)),
+    }
+    if fields["result()"] is not aj.ResultTimeout and not run.is_blocked:
+        fields["events()"] = [(entry.event, entry.state, entry.attempt) async for entry in handle.events()]
+        fields["read_stream()"] = [entry async for entry in handle.read_stream()]
+    return fields
+
+
+async def observe(scenario: Scenario, subject: Subject) -> dict[Any, Any]:
+    calls.clear()
+    runs = [await describe(subject, handle) for handle in await scenario(subject)]
+    return {"calls": calls.copy()} | {(index, name): run[name] for index, run in enumerate(runs) for name in run}
+
+
+@pytest.fixture(autouse=True)
+async def _engine(sqlite_url: str) -> AsyncIterator[None]:
+    engines.append(create_async_engine(sqlite_url.replace("sqlite:", "sqlite+aiosqlite:")))
+    yield
+    await engines.pop().dispose()
+
+
+@pytest.mark.parametrize("name", ACCEPTING | PERFORMING)
+async def test_inline_dispatcher_matches_a_runtime(name: str, sqlite_url: str) -> None:
+    scenario = (ACCEPTING | PERFORMING)[name]
+    async with JobHarness(work, durable, store=sqlite_url) as harness:
+        expected = await observe(scenario, Subject(harness.runtime, harness.drain))
+    with InlineDispatcher(on_error=lambda error, job: None) as inline:
+        assert await observe(scenario, Subject(inline)) == expected
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("name", ACCEPTING)
+async def test_recording_doubles_match_a_runtime_without_workers(name: str, sqlite_url: str) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=[work]).client() as client:
+        expected = await observe(ACCEPTING[name], Subject(client))
+    for double in (RecordingDispatcher(), fake_context()):
+        assert await observe(ACCEPTING[name], Subject(double)) == expected
+
+
+@pytest.mark.parametrize(
+    "options", [{"limits": [aj.Rate(1, per=60)]}, {"isolation": "process"}, {"chunk": aj.Chunk(2)}]
+)
+async def test_options_that_need_a_worker_are_refused(options: dict[str, Any]) -> None:
+    job = aj.job("contract:refused", **options)(handle_chunk if "chunk" in options else handle_one)
+    with InlineDispatcher(jobs=[job]), pytest.raises(aj.InvalidOption, match=f"{min(options)}=.*job_harness"):
+        await job.dispatch(Order())
+
+
+async def handle_one(order: Order) -> None: ...
+
+
+async def handle_chunk(orders: list[Order]) -> None: ...
+
+
+@pytest.mark.parametrize("action", ["sleep", "wait", "error"])
+async def test_durable_wait_is_refused_despite_on_error(action: str) -> None:
+    with (
+        InlineDispatcher(on_error=lambda error, job: None),
+        pytest.raises(aj.InvalidOption, match="job_harness") as caught,
+    ):
+        await durable.dispatch(Order(action=action))
+    assert isinstance(caught.value.__cause__, LookupError) is (action == "error")
+
+
+@pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher, fake_context])
+async def test_operations_that_need_a_store_are_refused(make: Callable[[], Any]) -> None:
+    dispatch = partial(make().dispatch, work, Order(), delay=60, unique=aj.Unique(on_conflict="replace"))
+    handle = await dispatch()
+    for operation in (dispatch, handle.replay, handle.result, partial(make().dispatch, work, Order(), after=new_id())):
+        with pytest.raises((aj.InvalidOption, aj.ResultTimeout), match="job_harness"):
+            await operation()
+
+
+async def test_rollback_of_a_performed_run_is_reported() -> None:
+    with pytest.raises(aj.InvalidOption, match=r"rolling back.*job_harness"), InlineDispatcher():
+        async with AsyncSession(engines[0]) as session:
+            await work.dispatch(Order(), tx=session)
+
+
+async def test_error_of_a_child_reaches_the_test_with_its_traceback() -> None:
+    with InlineDispatcher(), pytest.raises(aj.Fail) as caught:
+        await work.dispatch(Order(action="failing child"))
+    assert [entry.name for entry in caught.traceback].count("work") == 1
