@@ -17,7 +17,7 @@ from actorjobs._codec import LIMITS, MAX_DEPTH
 from actorjobs._store.durable.journal import JournalStore
 from actorjobs.testing import InlineDispatcher
 from tests.durable.effects import DAY, done
-from tests.store.conformance.support import statements
+from tests.store.conformance.support import cancel_run, statements
 from tests.support.waiting import TIMEOUT_SECONDS
 
 Body = Callable[[aj.DurableContext], Awaitable[Any]]
@@ -365,7 +365,7 @@ async def test_sweep_keeps_the_wake_ups_of_another_namespace(
 
     run = await start(clock, parent)
     [child] = await runtime.runs.list(job=work.name)
-    await runtime.store.runs.cancel(child.id, None, None)  # Simulate a crash before the parent is woken.
+    await cancel_run(runtime.store, child.id)  # Simulate a crash before the parent is woken.
     async with aj.Runtime(store=every_url, namespace="other", clock=clock).client() as other:
         await other.store.dependencies.sweep()
     await clock.advance(60)
@@ -379,7 +379,7 @@ async def test_child_that_finishes_while_the_wait_commits_needs_no_sweep(
 
     async def wait_and_miss_the_end(self: JournalStore, requests: Any) -> Any:
         results = await wait(self, requests)
-        await runtime.store.runs.cancel(child.id, None, None)  # The store does not notify the resolver.
+        await cancel_run(runtime.store, child.id)  # The store does not notify the resolver.
         return results
 
     async def parent(ctx: aj.DurableContext) -> None:

@@ -32,7 +32,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs._worker.maintenance.rescue import rescue_settlements
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, RunStateConflict
-from tests.store.conformance.support import EVERYTHING, JOB, ending, expire, worker
+from tests.store.conformance.support import EVERYTHING, JOB, cancel_run, ending, expire, worker
 from tests.store.reference_model import Entry, Ledger
 from tests.support.services import core_on
 
@@ -407,7 +407,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         await self._receive(process, queue, 3, waits=True)
         for claim in list(process.claims):
             if is_canceled:
-                await self._store.runs.cancel(claim.run_id, "stop", None)
+                await cancel_run(self._store, claim.run_id, "stop")
                 self._ledger.cancel(self._ledger.runs[claim.run_id], self._clock.now())
             await self._settle(process, claim, outcome, delay)
 
@@ -510,7 +510,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def cancel(self, which: int) -> None:
         entry = self._entry(which)
         self._ledger.cancel(entry, self._clock.now())
-        run = self._do(self._store.runs.cancel(entry.id, "not needed", "ann"))
+        run = self._do(cancel_run(self._store, entry.id, "not needed", "ann"))
         assert run.state is entry.state
 
     @precondition(_has_runs)

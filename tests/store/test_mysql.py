@@ -43,6 +43,7 @@ from tests.store.conformance.support import (
     QUEUE,
     accepted,
     brought_to,
+    cancel_run,
     ending,
     envelope,
     expire,
@@ -326,7 +327,7 @@ async def test_special_characters_round_trip(store: Store) -> None:
     )
     assert run.tags == (SPECIAL_CHARACTERS,)
     other = await brought_to(store, RunState.QUEUED)
-    assert (await store.runs.cancel(other.id, SPECIAL_CHARACTERS, None)).reason == SPECIAL_CHARACTERS
+    assert (await cancel_run(store, other.id, SPECIAL_CHARACTERS)).reason == SPECIAL_CHARACTERS
 
 
 async def test_results_of_large_group_are_not_truncated(store: Store) -> None:
@@ -383,7 +384,7 @@ async def test_timestamps_use_database_clock(stores: Stores, mariadb_url: str, a
     assert await expire(store, 10) == []
     await store.workers.heartbeat("worker-1")
     [worker_row] = await store.workers.list()
-    await store.runs.cancel(claim.run_id, None, None)
+    await cancel_run(store, claim.run_id)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = await connection.run_sync(MysqlDialect(SystemClock()).now)

@@ -51,6 +51,7 @@ from tests.store.conformance.support import (
     QUEUE,
     accepted,
     brought_to,
+    cancel_run,
     end,
     ending,
     envelope,
@@ -436,7 +437,7 @@ async def test_timestamps_use_database_clock(stores: Stores, postgres_url: str, 
     assert await expire(store, 10) == []
     await store.workers.heartbeat("worker-1")
     [worker_row] = await store.workers.list()
-    await store.runs.cancel(claim.run_id, None, None)
+    await cancel_run(store, claim.run_id)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()

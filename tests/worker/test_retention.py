@@ -14,7 +14,7 @@ from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.lease import Lease
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import accepted, cancel_run, envelope
 from tests.support.services import core_on
 
 KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
@@ -32,7 +32,7 @@ async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, mo
         await clock.advance(1)
         await leases[-1].renew(store)
     for run_id in await accepted(store, *(envelope() for _ in range(5))):
-        await store.runs.cancel(run_id, None, None)
+        await cancel_run(store, run_id)
     await clock.advance(61)
 
     async def remaining_after(lease: Lease) -> int:

@@ -356,19 +356,6 @@ class RunStore(Repository):
         return unfinished
 
     @writes
-    def cancel(
-        self, connection: Connection, run_id: str, reason: str | None, by: str | None, *, force: bool = False
-    ) -> Run:
-        """Cancel a waiting run, or request cancellation of a run that has started.
-
-        Returns:
-            The run after the change. A finished run is returned unchanged.
-        """
-        row = self._context.fetch_run_row(connection, run_id, lock=True)
-        changes.cancel(connection, [row], self._context.now(connection), reason, by, force=force, single=True)
-        return self._get(connection, run_id)
-
-    @writes
     def cancel_many(
         self,
         connection: Connection,

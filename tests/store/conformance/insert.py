@@ -23,6 +23,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     envelope,
     later,
     run_id,
@@ -182,7 +183,7 @@ class Accepting(StoreFixtures):
         await accepted(store, replay)
         again = envelope(idempotency_key="k", payload=1)
         assert await store.dispatches.insert([again]) == [Accepted(run_id=replay.id, existing=True)]
-        await store.runs.cancel(replay.id, None, None)
+        await cancel_run(store, replay.id)
         assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
 
     @pytest.mark.parametrize("order", [1, -1])

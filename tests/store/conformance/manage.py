@@ -24,6 +24,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     end,
     ending,
     envelope,
@@ -90,7 +91,7 @@ class Managing(StoreFixtures):
                 await travel(3600)
                 assert await expire(store, 10) == ([run.id] if is_possible else [])
             case Transition.CANCEL:
-                await store.runs.cancel(run.id, "no longer", "ann")
+                await cancel_run(store, run.id, "no longer", "ann")
                 if run.state is RunState.RUNNING:
                     await self._settle(store, run, Transition.RELEASE)
             case Transition.REOPEN:
@@ -125,7 +126,7 @@ class Managing(StoreFixtures):
     ) -> None:
         run = await brought_to(store, state)
         await travel(1)
-        canceled = await store.runs.cancel(run.id, NASTY, "ann")
+        canceled = await cancel_run(store, run.id, NASTY, "ann")
         assert canceled == await peer.runs.get(run.id)
         assert canceled == replace(run, state=RunState.CANCELED, canceled_at=clock.now(), reason=NASTY)
         last = (await store.runs.history(run.id))[-1]
@@ -139,10 +140,10 @@ class Managing(StoreFixtures):
     ) -> None:
         run = await brought_to(store, RunState.RUNNING)
         await travel(1)
-        requested = await store.runs.cancel(run.id, "first", "ann")
+        requested = await cancel_run(store, run.id, "first", "ann")
         assert requested == replace(run, cancel_requested_at=clock.now(), reason="first")
         await travel(1)
-        assert await peer.runs.cancel(run.id, "second", "bob") == requested
+        assert await cancel_run(peer, run.id, "second", "bob") == requested
         assert [entry.event for entry in await store.runs.history(run.id)] == [
             "accepted",
             "started",
@@ -154,24 +155,22 @@ class Managing(StoreFixtures):
         run = await brought_to(store, state)
         history = await store.runs.history(run.id)
         await travel(1)
-        assert await store.runs.cancel(run.id, "too late", "ann") == run
+        assert await cancel_run(store, run.id, "too late", "ann") == run
         assert await store.runs.history(run.id) == history
 
     async def test_cancel_reason_and_principal_are_sanitized(self, store: Store) -> None:
         for reason, stored in ((None, None), ("", ""), ("a\x00b", "a\ufffdb"), ("\ud800", "\ufffd")):
             run = await brought_to(store, RunState.QUEUED)
-            assert (await store.runs.cancel(run.id, reason, reason)).reason == stored
+            assert (await cancel_run(store, run.id, reason, reason)).reason == stored
             expected = {} if stored is None else {"reason": stored, "by": stored}
             assert dict((await store.runs.history(run.id))[-1].detail) == expected
         run = await brought_to(store, RunState.QUEUED)
-        assert len((await store.runs.cancel(run.id, "x" * 1_000_000, None)).reason or "") < 10_000
+        assert len((await cancel_run(store, run.id, "x" * 1_000_000)).reason or "") < 10_000
 
     async def test_cancel_racing_with_claim_is_not_lost(self, store: Store, peer: Store) -> None:
         for _ in range(10):
             run = await brought_to(store, RunState.QUEUED)
-            claims, canceled = await asyncio.gather(
-                take(store, queue=run.queue), peer.runs.cancel(run.id, "stop", None)
-            )
+            claims, canceled = await asyncio.gather(take(store, queue=run.queue), cancel_run(peer, run.id, "stop"))
             if claims:
                 assert canceled.cancel_requested_at is not None
                 assert list(await settle(store, ending(claims[0], Outcome.FAILED))) == [RunState.CANCELED]
@@ -215,7 +214,7 @@ class Managing(StoreFixtures):
 
     async def test_reopening_clears_cancel_request_lost_attempts_and_limits(self, store: Store) -> None:
         claim = await taken(store, queue="q")
-        await store.runs.cancel(claim.run_id, "stop", None)
+        await cancel_run(store, claim.run_id, "stop")
         assert (await end(store, claim, Outcome.LOST)).lost_attempts == 1
         await self.limit(store, claim.run_id, "limited")
         run = await store.runs.reopen(claim.run_id, None, None)
@@ -288,7 +287,7 @@ class Managing(StoreFixtures):
         assert rejected.run_id == holder
         assert isinstance(reopened, Run)
         assert (await store.runs.get(first.id)) == first
-        await store.runs.cancel(holder, None, None)
+        await cancel_run(store, holder)
         [reopened] = await store.runs.reopen_many([first.id], None, None)
         assert isinstance(reopened, Run)
         assert reopened.unique_digest is not None

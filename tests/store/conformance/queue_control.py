@@ -18,6 +18,7 @@ from tests.store.conformance.support import (
     StoreFixtures,
     accepted,
     brought_to,
+    cancel_run,
     end,
     envelope,
     take,
@@ -80,14 +81,14 @@ class ControllingQueues(StoreFixtures):
         second = await taken(store)
         other = await taken(store, "worker-2")
         for claim in (first, other):
-            await peer.runs.cancel(claim.run_id, NASTY, "ann")
+            await cancel_run(peer, claim.run_id, NASTY, "ann")
         poll = await store.queues.poll(OWNER, [])
         assert dict(poll.queues) == {
             "a": QueueInfo(name="a", is_paused=True, reason="maintenance"),
             "b": QueueInfo(name="b", concurrency=4),
         }
         assert dict(poll.cancel) == {first.run_id: False}
-        await store.runs.cancel(second.run_id, None, None, force=True)
+        await cancel_run(store, second.run_id, force=True)
         assert dict((await store.queues.poll(OWNER, [])).cancel) == {first.run_id: False, second.run_id: True}
         await end(store, first)
         assert dict((await store.queues.poll(OWNER, [])).cancel) == {second.run_id: True}
@@ -108,7 +109,7 @@ class ControllingQueues(StoreFixtures):
         assert {queue: round(seconds / 600) for queue, seconds in poll.due.items()} == {QUEUE: 0, "later": 6}
         [claim] = await take(store)
         assert claim.run_id == due
-        await store.runs.cancel(later, None, None)
+        await cancel_run(store, later)
         await accepted(store, envelope(queue="other", expires_in=0))
         poll = await store.queues.poll(OWNER, queues)
         assert (list(poll.due), poll.sweeps) == ([QUEUE], {"expiry", "reconcile"})

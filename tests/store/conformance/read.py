@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     end,
     envelope,
     later,
@@ -102,7 +104,8 @@ class Reading(StoreFixtures):
                 store.runs.delete,
             )
         ]
-        calls += [change(run_id, "reason", "ann") for change in (store.runs.cancel, store.runs.reopen)]
+        assert await store.runs.cancel_many([run_id], "reason", "ann", single=True) == {}
+        calls.append(store.runs.reopen(run_id, "reason", "ann"))
         calls.append(store.runs.reschedule(run_id, datetime(2099, 1, 1, tzinfo=UTC), "ann"))
         for call in calls:
             with pytest.raises(RunNotFound):
@@ -298,7 +301,7 @@ class Reading(StoreFixtures):
                 break
             # Concurrent changes do not shift the pages.
             await accepted(store, envelope())
-            await store.runs.cancel(seen[-1], None, None)
+            await cancel_run(store, seen[-1])
             if len(seen) == limit:
                 await store.runs.delete(seen[-1])
         assert seen == new[::-1]
@@ -344,7 +347,7 @@ class Reading(StoreFixtures):
                 cursor = page.cursor
                 if cursor is None:
                     break
-                await store.runs.cancel(seen[-1], None, None)
+                await cancel_run(store, seen[-1])
             assert seen == expected
 
     @pytest.mark.slow
@@ -385,13 +388,13 @@ class Reading(StoreFixtures):
         few = {summary.run_id for summary in await store.runs.summaries([old], 1)}
         assert {old, newest[-1], runs[RunState.RUNNING].id} <= few
         assert len(few) <= 4
-        for change in (store.runs.cancel, store.runs.reopen, store.runs.cancel):
+        for change in (partial(cancel_run, store), store.runs.reopen, partial(cancel_run, store)):
             await change(newest[0], None, None)
             [current] = [summary for summary in await store.runs.summaries([], 100) if summary.run_id == newest[0]]
             assert current != seen[newest[0]]
             seen[newest[0]] = current
         running = runs[RunState.RUNNING].id
-        await store.runs.cancel(running, None, None)
+        await cancel_run(store, running)
         [requested] = [summary for summary in await store.runs.summaries([running], 1) if summary.run_id == running]
         assert (requested.is_cancel_requested, seen[running].is_cancel_requested) == (True, False)
 
@@ -416,7 +419,7 @@ class Reading(StoreFixtures):
         assert [attempt.outcome for attempt in attempts] == [*outcomes, Outcome.RUNNING]
         assert attempts[-1].worker == "worker-2"
         assert attempts[-1].started_at == claim.claimed_at
-        await store.runs.cancel(new, None, None)
+        await cancel_run(store, new)
         await end(store, claim, Outcome.CANCELED)
         assert [attempt.outcome for attempt in await store.runs.attempts(new)] == [*outcomes, Outcome.CANCELED]
 
@@ -437,14 +440,14 @@ class Reading(StoreFixtures):
         await travel(pause)
         [claim] = await take(store, "worker-2", queue="q")
         await travel(pause)
-        await store.runs.cancel(new, "user left", "bob")
-        await store.runs.cancel(new, "again", "bob")
+        await cancel_run(store, new, "user left", "bob")
+        await cancel_run(store, new, "again", "bob")
         await travel(pause)
         await end(store, claim, Outcome.INTERRUPTED)
         await travel(pause)
         await store.runs.reopen(new, "came back", "ann")
         await travel(pause)
-        await store.runs.cancel(new, None, None)
+        await cancel_run(store, new)
         await travel(pause)
         await store.runs.reopen(new, None, "ann")
         await travel(pause)

@@ -19,6 +19,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     end,
     envelope,
     expire,
@@ -162,7 +163,7 @@ class Sweeping(StoreFixtures):
         assert sorted(run.id for run in page) == sorted(kept)
         # The next purge starts over, so it deletes the runs that finished in between.
         for run_id in kept:
-            await store.runs.cancel(run_id, None, None)
+            await cancel_run(store, run_id)
         await travel(1)
         canceled = (await store.runs.count_by_state(EVERYTHING))[RunState.CANCELED]
         assert await purge(store, KEEP_NOTHING, limit) == canceled > 0

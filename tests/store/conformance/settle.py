@@ -26,6 +26,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     end,
     ending,
     envelope,
@@ -372,7 +373,7 @@ class Settling(StoreFixtures):
     @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
     async def test_only_success_overrides_cancel_request(self, store: Store, clock: Clock, outcome: Outcome) -> None:
         claim = await taken(store)
-        await store.runs.cancel(claim.run_id, "user left", "ann")
+        await cancel_run(store, claim.run_id, "user left", "ann")
         error = ErrorInfo(name="E", message="m")
         expected = RunState.SUCCEEDED if outcome is Outcome.SUCCEEDED else RunState.CANCELED
         assert list(await settle(store, ending(claim, outcome, delay=60, error=error))) == [expected]
@@ -385,13 +386,13 @@ class Settling(StoreFixtures):
 
     async def test_cancel_request_overrides_dead_lettering(self, store: Store) -> None:
         claim = await taken(store)
-        await store.runs.cancel(claim.run_id, "user left", None)
+        await cancel_run(store, claim.run_id, "user left")
         run = await end(store, claim, Outcome.FAILED, permanent=True)
         assert (run.state, run.reason, run.failures) == (RunState.CANCELED, "user left", 1)
 
     async def test_cancel_request_affects_only_its_run_in_group(self, store: Store) -> None:
         claims = [await taken(store) for _ in range(3)]
-        await store.runs.cancel(claims[1].run_id, "this one", None)
+        await cancel_run(store, claims[1].run_id, "this one")
         states = await settle(store, *(ending(claim, Outcome.FAILED) for claim in claims))
         assert list(states) == [RunState.RETRYING, RunState.CANCELED, RunState.RETRYING]
         reasons = [(await store.runs.get(claim.run_id)).reason for claim in claims]

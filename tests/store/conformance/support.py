@@ -208,6 +208,14 @@ async def end(store: Store, claim: Claim, outcome: Outcome = Outcome.SUCCEEDED, 
     return await store.runs.get(claim.run_id)
 
 
+async def cancel_run(
+    store: Store, run_id: str, reason: str | None = None, by: str | None = None, *, force: bool = False
+) -> Run:
+    """Cancel one run as `Runs.cancel` does, and return it."""
+    run = (await store.runs.cancel_many([run_id], reason, by, force=force, single=True)).get(run_id)
+    return run if isinstance(run, Run) else await store.runs.get(run_id)
+
+
 async def brought_to(store: Store, state: RunState, **fields: Any) -> Run:
     """Create a run in `state`. A scheduled or retrying run is due in one minute."""
     queue = fields.setdefault("queue", f"queue-{os.urandom(4).hex()}")
@@ -223,7 +231,7 @@ async def brought_to(store: Store, state: RunState, **fields: Any) -> Run:
         case RunState.SCHEDULED | RunState.QUEUED:
             pass
         case RunState.CANCELED:
-            await store.runs.cancel(new, "not needed", "ann")
+            await cancel_run(store, new, "not needed", "ann")
         case RunState.EXPIRED:
             assert await expire(store, 10) == [new]
         case _:

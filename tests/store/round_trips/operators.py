@@ -10,7 +10,7 @@ from actorjobs._model.run import Outcome, Run, RunState, new_id
 from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import Search
 from tests.store.conformance.features.dependencies import after
-from tests.store.conformance.support import JOB, accepted, envelope, expire
+from tests.store.conformance.support import JOB, accepted, cancel_run, envelope, expire
 from tests.store.round_trips.dispatches import DEBOUNCE, build, finish, open_batches, start, upgraded
 from tests.store.round_trips.support import Trial, operation
 
@@ -60,7 +60,7 @@ async def retry_long_chain(trial: Trial) -> None:
     for _ in range(trial.size):
         links.append(after(links[-1].id))
     ids = await accepted(store, *links)
-    await store.runs.cancel(ids[0], None, None)
+    await cancel_run(store, ids[0])
     for run_id in ids:
         await store.dependencies.unblock([run_id], ())
     with trial.measure():

@@ -17,7 +17,7 @@ from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.retention import KEEP_NOTHING, purge
-from tests.store.conformance.support import StoreFixtures, Travel, accepted, end, envelope, take, taken
+from tests.store.conformance.support import StoreFixtures, Travel, accepted, cancel_run, end, envelope, take, taken
 
 
 def after(*ids: str, input_fields: tuple[str, ...] | None = None, **fields: Any) -> Envelope:
@@ -105,7 +105,7 @@ class Waiting(StoreFixtures):
     async def test_canceled_or_deleted_dependency_cancels_dependents(self, store: Store) -> None:
         canceled, deleted, dead = [await taken(store) for _ in range(3)]
         waiting = await accepted(store, *(after(claim.run_id) for claim in (canceled, deleted, dead)))
-        await store.runs.cancel(canceled.run_id, None, None)
+        await cancel_run(store, canceled.run_id)
         await end(store, canceled, Outcome.CANCELED)
         await end(store, deleted)
         await store.runs.delete_many([deleted.run_id], erase=True)
@@ -125,7 +125,7 @@ class Waiting(StoreFixtures):
     async def test_retried_dependent_is_blocked_again(self, store: Store) -> None:
         dependency = await taken(store)
         [dependent] = await accepted(store, after(dependency.run_id))
-        await store.runs.cancel(dependent, None, None)
+        await cancel_run(store, dependent)
         assert (await store.runs.reopen(dependent, None, None)).is_blocked
         assert await take(store) == []
         await end(store, dependency)

@@ -22,6 +22,7 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
+    cancel_run,
     end,
     envelope,
     noted,
@@ -188,7 +189,7 @@ class Uniqueness(StoreFixtures):
         assert await dispatch_duplicate(store, fresh) == first
         replaced = await store.runs.get(first)
         # Compare with the same dispatch when there is no duplicate.
-        await store.runs.cancel(first, None, None)
+        await cancel_run(store, first)
         [other] = await accepted(store, fresh.model_copy(update={"id": run_id()}))
         assert replaced == replace(
             await store.runs.get(other),
