@@ -19,6 +19,7 @@ from sqlalchemy import Connection, TextClause
 from actorjobs._jobs.partitions import PARKED, has_order_value, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import read_id
@@ -168,7 +169,7 @@ class PartitionSql:
         is_free = f"""available_at <= {now} AND (expires_at IS NULL OR expires_at > {now})
   AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
-        claimable = f"lost_attempts < 2 AND {is_free}"
+        claimable = f"lost_attempts < {POISON_CANDIDATE_THRESHOLD} AND {is_free}"
         self._partitions = [
             _NEXT_PARTITIONS[syntax.seeks].format(due=due, where=f"{in_queue} AND {waiting}", claimable=claimable)
             for waiting in syntax.is_waiting
@@ -211,7 +212,8 @@ ORDER BY priority, available_at LIMIT :each_most {skipping}"""
         )
         self._poisoned = self._text(f"""
 SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
-WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
+WHERE {in_queue}
+  AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
   AND partition_key < '{PARKED}'
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [

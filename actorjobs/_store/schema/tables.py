@@ -29,6 +29,7 @@ from sqlalchemy import (
     text,
 )
 
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import NIL_ID
 from actorjobs._store.schema.columns import (
     Flag,
@@ -264,7 +265,7 @@ _add_partial_index("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fall
 _add_partial_index(
     "actorjobs_runs_poison",
     *("namespace", "queue"),
-    where=f"lost_attempts >= 2 AND {WAITING_SQL}",
+    where=f"lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL}",
     fallback=("namespace", "queue", "lost_attempts"),
 )
 _add_partial_index(

@@ -6,6 +6,7 @@ constantly change state, so these statements force their indexes.
 
 from __future__ import annotations
 
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.backends.mysql.schema import MysqlSchema
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import (
@@ -69,7 +70,7 @@ IS_KNOWN = """(version = 1
 
 DUE = f"""
 SELECT id {FROM_DUE_INDEX} = %s AND partition_key = '' AND priority = %s AND available_at >= %s AND available_at <= %s
-  AND {CLAIMABLE} AND lost_attempts < 2 AND job IN ({{}}) AND {IS_KNOWN}
+  AND {CLAIMABLE} AND lost_attempts < {POISON_CANDIDATE_THRESHOLD} AND job IN ({{}}) AND {IS_KNOWN}
 ORDER BY available_at LIMIT %s
 """
 
@@ -80,7 +81,8 @@ LIMIT %s FOR UPDATE SKIP LOCKED
 """
 
 POISON_CANDIDATE = f"""FROM actorjobs_runs FORCE INDEX (actorjobs_runs_poison)
-WHERE namespace = %s AND queue = %s AND lost_attempts >= 2 AND {WAITING_SQL} AND available_at <= %s"""
+WHERE namespace = %s AND queue = %s
+  AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL} AND available_at <= %s"""
 
 DUE_POISON_CANDIDATES = f"""
 SELECT {CLAIMED_SQL} {POISON_CANDIDATE} AND partition_key = ''

@@ -37,6 +37,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.errors import ERRORS
@@ -326,7 +327,7 @@ due AS MATERIALIZED (
       AND available_at <= {{now}}
       AND available_at >= CAST((CAST(:since AS text[]))[levels.priority + 1] AS timestamptz)
       AND (expires_at IS NULL OR expires_at > {{now}})
-      AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
+      AND lost_attempts {lost_attempts} {POISON_CANDIDATE_THRESHOLD} AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
     ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
   LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_owned FROM turn) THEN 0 ELSE :limit END)),
@@ -357,7 +358,8 @@ _CLAIM_POISON_CANDIDATES = _build_claim(">=")
 
 _NEXT = f"""
 SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
-  EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_attempts >= 2 AND {WAITING_SQL}
+  EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue
+    AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL}
     AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates, {{now}} AS now
 FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
   SELECT available_at AS due FROM actorjobs_runs

@@ -15,6 +15,7 @@ from sqlalchemy import ColumnElement, Connection, LargeBinary, Text, case, cast,
 from sqlalchemy.dialects import sqlite
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.wakeups import PENDING, SIGNAL_KEY, TOPIC, wake_workers_of
@@ -62,7 +63,7 @@ SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = {{priority}} AND {WAITING_SQL}
    AND available_at <= :now AND available_at >= :since{{priority}}
    AND (expires_at IS NULL OR expires_at > :now)
-   AND lost_attempts {{lost_attempts}} 2 AND job IN (SELECT key FROM json_each(:jobs))
+   AND lost_attempts {{lost_attempts}} {POISON_CANDIDATE_THRESHOLD} AND job IN (SELECT key FROM json_each(:jobs))
    AND (version = 1 OR version <= (SELECT value FROM json_each(:jobs) WHERE key = job))
  ORDER BY available_at LIMIT :limit)"""
 
@@ -99,7 +100,8 @@ _NEXT = (
 )
 
 _POISON_CANDIDATE_DUE = f"""
-SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_attempts >= 2 AND {WAITING_SQL}
+SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue
+  AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL}
   AND available_at <= :now LIMIT 1
 """
 
