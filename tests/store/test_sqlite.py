@@ -552,3 +552,9 @@ async def test_hot_statements_use_indexes(store: Store, statement: str) -> None:
         step for step in steps if step.startswith(("SCAN actorjobs_runs", "SCAN r ")) and "INDEX" not in step
     ], steps
     assert not [step for step in steps if "TEMP B-TREE" in step], steps
+
+
+async def test_error_that_mentions_a_lock_is_not_a_lock_timeout(stores: Stores, sqlite_url: str) -> None:
+    store = await stores.opened(sqlite_url)
+    with pytest.raises(StoreUnavailable, match="does not have the schema"):
+        await store._database.read(lambda connection: connection.exec_driver_sql("SELECT blocked FROM actorjobs_runs"))

@@ -137,6 +137,11 @@ async def test_postgres_rejects_an_unknown_authority(postgres_tls: str, stranger
         await query(f"{postgres_tls}?{options.format(other=stranger.file)}")
 
 
+async def test_unknown_authority_is_explained_with_several_hosts(postgres_tls: str, stranger: Authority) -> None:
+    with pytest.raises(StoreUnavailable, match="could not be verified"):
+        await query(f"{postgres_tls.replace('@', '@127.0.0.1:1,')}?sslrootcert={stranger.file}")
+
+
 async def test_postgres_checks_the_host_name(postgres_tls: str, authority: Authority) -> None:
     url = f"{postgres_tls.replace('127.0.0.1', 'localhost')}?sslrootcert={authority.file}"
     assert await query(f"{url}&sslmode=verify-ca")

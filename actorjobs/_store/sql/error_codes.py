@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from ssl import SSLCertVerificationError
 from typing import Any, TypeAlias
 
 from sqlalchemy.exc import DBAPIError
@@ -46,7 +47,7 @@ class ErrorCodes:
 
     def explain(self, error: BaseException) -> str | None:
         """Return the end of the sentence "The store at URL ...", or `None`."""
-        if "CERTIFICATE_VERIFY_FAILED" in str(error.orig if isinstance(error, DBAPIError) else error):
+        if is_certificate_error(error.orig if isinstance(error, DBAPIError) else error):
             return f"has a certificate that could not be verified. {self.certificate_advice}"
         code = self.code(error)
         explanations = (
@@ -72,3 +73,8 @@ class ErrorCodes:
             ),
         )
         return next((message for codes, message in explanations if code in codes), None)
+
+
+def is_certificate_error(error: BaseException | None) -> bool:
+    """Return `True` if a failed verification of the server's certificate caused the error."""
+    return error is not None and (isinstance(error, SSLCertVerificationError) or is_certificate_error(error.__cause__))

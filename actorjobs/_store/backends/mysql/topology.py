@@ -10,6 +10,7 @@ from typing import Any
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
+from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.sql.diagnostics import (
     ASYNCHRONOUS_LOSS,
     NO_LOSS,
@@ -110,7 +111,9 @@ def _has_replica(connection: Connection) -> bool:
     status = connection.exec_driver_sql("SHOW GLOBAL STATUS LIKE 'Slaves_connected'").first()
     try:
         return bool(int(status[1]) if status else connection.exec_driver_sql(threads).scalar())
-    except DBAPIError:  # Before MySQL 8.0.22, the table is missing or access to it is denied.
+    except DBAPIError as error:  # Before MySQL 8.0.22, the table is missing or access to it is denied.
+        if ERRORS.code(error) not in (*ERRORS.schema_mismatch, *ERRORS.permission_denied):
+            raise
         return False
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from actorjobs._store.backends.postgres.sequences import REPAIR_SQL, SERIAL_TABLES
 from actorjobs._store.sql.error_codes import Code, ErrorCodes
 
+_SERIAL_KEYS = {f"{table}_pkey" for table in SERIAL_TABLES}
 _UNIQUE_VIOLATION = "23505"
 _STALE_SEQUENCE = "stale sequence"
 """The code for a unique violation on a generated ID, which is not a data error."""
@@ -15,8 +16,9 @@ _STALE_SEQUENCE = "stale sequence"
 def _read_code(error: Any) -> Code:
     code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`.
     if code == _UNIQUE_VIOLATION:
-        message = str(error).partition("\n")[0]  # Later lines may quote user data.
-        if any(f"{table}_pkey" in message for table in SERIAL_TABLES):
+        # psycopg has `diag`, and SQLAlchemy chains asyncpg's exception.
+        sources = (error, getattr(error, "diag", None), error.__cause__)
+        if any(getattr(source, "constraint_name", None) in _SERIAL_KEYS for source in sources):
             return _STALE_SEQUENCE
     return code
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from actorjobs._store.backends.postgres.errors import ERRORS
+from actorjobs._store.sql.error_codes import is_certificate_error
 from actorjobs._store.sql.pooled import set_tcp_timeouts
 
 HOST_TIMEOUT_SECONDS: Final = 4.0
@@ -79,7 +80,7 @@ async def _connect_to_first(
     if len({ERRORS.code(error) for error in errors}) == 1 and hasattr(errors[0], "sqlstate"):
         # All servers returned the same error, such as a wrong password.
         raise errors[0]
-    raise ConnectionError("; ".join(messages))
+    raise ConnectionError("; ".join(messages)) from next(filter(is_certificate_error, errors), None)
 
 
 async def close_unresponsive(connections: Collection[Any]) -> None:

@@ -30,7 +30,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.pool import StaticPool
 
-from actorjobs._store.backends.sqlite.errors import ERRORS
+from actorjobs._store.backends.sqlite.errors import ERRORS, is_lock_error
 from actorjobs._store.backends.sqlite.file_info import NETWORK_FILE_SYSTEMS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import (
@@ -212,7 +212,7 @@ class SqliteDatabase:
             raise value_rejected(error) from error
         except (SQLAlchemyError, sqlite3.Error, OSError) as error:
             cause = error.orig if isinstance(error, DBAPIError) else error
-            if "locked" in str(cause) or "busy" in str(cause):
+            if is_lock_error(cause):
                 raise FileLocked(
                     f"Another writer has held the lock on {self.redacted_url} for {self._lock_timeout:g} s. "
                     "Either a process was stopped in the middle of a write, or this dispatch is inside one of your "
@@ -456,7 +456,8 @@ def _begin_write(connection: sqlite3.Connection, database: str, timeout: float) 
     file requests the write lock, and the previous writer has to queue behind it.
 
     Raises:
-        sqlite3.OperationalError: The lock was not acquired within `timeout` seconds.
+        BlockingIOError: The `-turn` file was not locked within `timeout` seconds.
+        sqlite3.OperationalError: The write lock was not acquired in that time.
     """
     deadline = time.monotonic() + timeout
     descriptor = _open_lock_file(database)
@@ -502,10 +503,8 @@ def _retry_while_locked(call: Callable[[], object], deadline: float) -> None:
             call()
             return
         except (BlockingIOError, sqlite3.OperationalError) as error:
-            if isinstance(error, sqlite3.OperationalError) and "locked" not in str(error):
+            if not is_lock_error(error) or time.monotonic() >= deadline:
                 raise
-            if time.monotonic() >= deadline:
-                raise sqlite3.OperationalError("database is locked") from None
         time.sleep(LOCK_RETRY_SECONDS)
 
 
