@@ -24,8 +24,7 @@ from actorjobs._model.journal import (
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
-from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
-from actorjobs._store.lifecycle.unblocking import INCOMPATIBLE_INPUT_PREFIX
+from actorjobs._model.run import BLOCKED_UNTIL, Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store.limits.ordering import Head
 from actorjobs._store.limits.positions import OrderStatus
 from actorjobs._store.records import QueueInfo
@@ -322,8 +321,8 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
 
 
 def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
-    if (run.reason or "").startswith(INCOMPATIBLE_INPUT_PREFIX):
-        return "To continue the chain, call `runtime.runs.replay(run_id, payload=...)`."
+    if run.state is RunState.DEAD_LETTERED and run.available_at >= BLOCKED_UNTIL:  # It could not take its input.
+        return "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
     if snapshot.recovery.advice:
         return snapshot.recovery.advice
     # The dashboard recognizes CLI hints by their leading backtick and omits them.

@@ -23,24 +23,29 @@ from actorjobs._store.dependencies.graph import Upstream, find_dependents, selec
 from actorjobs._store.limits.positions import is_holder, pass_positions
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, lock_rows, update_rows, update_runs
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
-from actorjobs._store.sql.rows import Row
+from actorjobs._store.sql.rows import Row, read_json_column
 
-KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "reason", "order_rank")
-_KEYS = select(*runs.c[KEY_COLUMNS])
-SUPERSEDED = "superseded by a newer run with the same unique key"
-"""The reason recorded for a run whose unique key has passed to a newer run.
-
-The newer run may have a different payload. Stored reasons are compared with this text.
-"""
+KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "finished_at", "order_rank")
+_KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniqueness_config"])
 
 _newer = runs.alias("newer_runs")
 _CANCELED_DEPENDENTS = (
     select_dependents(runs.c.state == RunState.CANCELED.value)
-    .add_columns(runs.c.attempt, runs.c.reason)
+    .add_columns(*runs.c["attempt", "state", "reason", "finished_at"])
     .outerjoin(_newer, _newer.c.id == runs.c.replayed_as)
     .where(_newer.c.id.is_(None))
     .order_by("depth")
 )
+
+
+def is_superseded(row: Row) -> bool:
+    """Return `True` if a failed run has lost its unique key to a newer run.
+
+    A run that is unique while queued otherwise keeps a digest once it is unblocked.
+    """
+    rule = read_json_column(row, "uniqueness_config", dict, [])
+    is_unique_while_queued = rule is not None and rule.get("while_") == "queued"
+    return is_unique_while_queued and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL
 
 
 def find_current_holders(
@@ -72,7 +77,7 @@ def find_current_holders(
         pending = {
             (run_id, row["replayed_as"])
             for run_id, row in found.items()
-            if row["replayed_as"] and row["state"] in REOPENABLE and not (same_payload and row["reason"] == SUPERSEDED)
+            if row["replayed_as"] and row["state"] in REOPENABLE and not (same_payload and is_superseded(row))
         } - visited
     return holders
 
@@ -157,21 +162,32 @@ def block_again(connection: Connection, run_ids: Collection[str], now: datetime)
         connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(**values))
 
 
-def restore_dependents(connection: Connection, ids: Collection[str], now: datetime) -> None:
-    """Reopen, as blocked, the runs that were canceled because they depended on `ids`.
+def _was_canceled_with(dependent: Row, dependency: Row) -> bool:
+    """Distinguish a cascaded cancellation from one that an operator requested separately.
 
-    This applies transitively. Runs that have a successor stay canceled.
+    A cascade records the dependency's ID in the reason, and cannot precede its cause.
     """
-    frontier = list(ids)
-    reached = set(ids)
+    if dependency["id"] not in (dependent["reason"] or "") or dependency.get("state") == RunState.DEAD_LETTERED:
+        return False
+    ended_at = dependency.get("finished_at")
+    return not (ended_at and dependent["finished_at"] and dependent["finished_at"] < ended_at)
+
+
+def restore_dependents(connection: Connection, causes: Sequence[Row], now: datetime) -> None:
+    """Reopen, as blocked, the runs that were canceled because they depended on `causes`.
+
+    A cause is the row of a run before it was reopened, or just the `id` of a batch. This
+    applies transitively. Runs that have a successor stay canceled.
+    """
+    reached = {row["id"]: row for row in causes}
+    frontier = list(reached)
     done: set[str] = set()
     while frontier:
         restored: list[Row] = []
         for row in connection.execute(_CANCELED_DEPENDENTS, {"ids": frontier}).mappings():
-            # `dependencies.py` and `_admin/batches.py` write reasons with this prefix.
-            is_cause = (row["reason"] or "").startswith(f"it waited for {row['depends_on_id']}, which ")
-            if is_cause and row["depends_on_id"] in reached and row["id"] not in done:
-                reached.add(row["id"])
+            dependency = reached.get(row["depends_on_id"])
+            if dependency and row["id"] not in done and _was_canceled_with(row, dependency):
+                reached[row["id"]] = row
                 done.add(row["id"])
                 restored.append(row)
         frontier = [row["id"] for row in restored]  # The query is limited in depth.
@@ -185,7 +201,7 @@ def transfer_relations(context: StoreContext, connection: Connection, successors
     """Make the runs with the paired IDs take over the batches and dependents of old runs."""
     if failed := [old for old, _ in successors if old["state"] in REOPENABLE]:
         reopen_batches(connection, failed)
-        restore_dependents(connection, [old["id"] for old in failed], context.now(connection))
+        restore_dependents(connection, failed, context.now(connection))
     without_batch = select(runs.c.id).where(runs.c.batch.is_(None))
     free = {
         row["id"]

@@ -22,7 +22,7 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.dependencies.batches import reopen_batches
 from actorjobs._store.dependencies.graph import find_journaled, has_role
-from actorjobs._store.dependencies.successors import block_again, reopened_values, restore_dependents
+from actorjobs._store.dependencies.successors import block_again, is_superseded, reopened_values, restore_dependents
 from actorjobs._store.durable.wakeups import wake
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
@@ -134,7 +134,7 @@ def reopen(
         _change_all(connection, unblocked, **reopened_values(now))
     if done:
         reopen_batches(connection, done)
-        restore_dependents(connection, [row["id"] for row in done], now)
+        restore_dependents(connection, done, now)
     delayed = _restore_delays(connection, done, now)
     for state, group in (
         (RunState.QUEUED, [row for row in done if row["id"] not in delayed]),
@@ -217,7 +217,7 @@ def _reacquire_unique_keys(
     reasons = {run_id: str(error) for run_id, error in prepare_keys(context, connection, wanted.values()).items()}
     for row in rows:
         envelope, new = wanted[row["id"]]
-        if new["unique_digest"].endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
+        if is_superseded(row):
             reasons.setdefault(row["id"], f"Run {row['id']} was superseded by a newer run with the same unique key.")
         new["unique_digest"] = digest_at(new["unique_digest"], envelope.unique, row["inserted_at"])
     errors = {run_id: DuplicateRun(reason, run_id=run_id) for run_id, reason in reasons.items()}

@@ -62,7 +62,6 @@ Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
-INCOMPATIBLE_INPUT_PREFIX = "it cannot safely take the result of run"
 
 _ANY_PENDING = text(f"""
 SELECT 1 FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
@@ -245,7 +244,7 @@ class DependencyStore(Repository):
         still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
         connection.execute(still_open.values(state=BatchState.OPEN.value, ended_at=None))
         resume_batches(connection, canceled)
-        restore_dependents(connection, canceled, self._context.now(connection))
+        restore_dependents(connection, [{"id": canceled_id} for canceled_id in canceled], self._context.now(connection))
 
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Dependency]:
@@ -349,7 +348,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
         if outcome is None:
             blocked.add(run_id)
         else:
-            # `restore_dependents` recognizes these runs by the prefix of the reason.
+            # `restore_dependents` needs the dependency's ID in the reason. Version 0.1.0 needs this wording.
             reasons[run_id] = f"it waited for {depends_on_id}, which {outcome}"
     return {run_id: reasons.get(run_id) for run_id in run_ids if run_id in reasons or run_id not in blocked}
 
@@ -497,7 +496,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
                 completed = complete_link(context, row)
             except PayloadInvalid as error:
                 inputs.rejected[run_id] = (
-                    f"{INCOMPATIBLE_INPUT_PREFIX} {row['depends_on_id']} from another release, because "
+                    f"it cannot safely take the result of run {row['depends_on_id']} from another release, because "
                     f"{error}. Replay this run with a complete payload"
                 )
                 continue

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar, cast
 
 import orjson
-from sqlalchemy import Connection, and_, func, select, update
+from sqlalchemy import Connection, and_, func, select, text, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec import decode, decode_error, encode_error
@@ -25,15 +25,24 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
-from actorjobs._model.run import Envelope, RunState, Transition, parse_batch_id, parse_trace_id
+from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition, parse_batch_id, parse_trace_id
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.context import StoreContext, build_events, fence_conditions, finished_digest, record_events
 from actorjobs._store.dependencies.graph import find_dependents, find_journaled
-from actorjobs._store.dependencies.successors import KEY_COLUMNS, SUPERSEDED, reopened_values, transfer_relations
+from actorjobs._store.dependencies.successors import KEY_COLUMNS, reopened_values, transfer_relations
 from actorjobs._store.limits.positions import pin
 from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_rows, update_rows, update_runs
 from actorjobs._store.schema.columns import among, id_text
-from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, as_indexed, attempts, batches, dependencies, runs
+from actorjobs._store.schema.tables import (
+    LISTED_SQL,
+    RUNNING_SQL,
+    TO_CANCEL_SQL,
+    as_indexed,
+    attempts,
+    batches,
+    dependencies,
+    runs,
+)
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, read_json_column, row_to_envelope
 from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges, get_scope
@@ -55,6 +64,7 @@ PRESERVED_COLUMNS = (
 The attempt number also keeps counting, because it is the fencing token against an old
 attempt that may still be running.
 """
+SUPERSEDED = "superseded by a newer run with the same unique key"  # Version 0.1.0 needs this wording.
 _WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 
@@ -93,7 +103,7 @@ def lock_started_duplicates(
         prefix = row["unique_digest"].removesuffix("q")
         replaces = includes_waiting and Unique.from_json(envelope.unique).on_conflict == "replace"
         lookups.append((envelope, f"{prefix}0", f"{prefix}q" if replaces else f"{prefix}g"))
-    columns = (*KEY_COLUMNS, "inserted_at")
+    columns = (*KEY_COLUMNS, "inserted_at", "cancel_requested_at")
     found = fetch_in_ranges(context, connection, "unique_digest", lookups, columns, lock=True, latest=inserted)
     return [(row, run) for run, rows in zip(queued, found, strict=True) for row in rows]
 
@@ -122,10 +132,12 @@ def _supersede(context: StoreContext, connection: Connection, started: Sequence[
     older = [(row, newer) for row, newer in started if row["state"] != RunState.SUCCEEDED]
     relations = _describe_relations(connection, [pair for pair in older if pair[0]["state"] == RunState.RUNNING])
     transfer_relations(context, connection, [(row, newer[1]["id"]) for row, newer in older])
-    values: dict[str, Row] = {row["id"]: {"unique_digest": None} for row, _ in started}
-    values |= {
-        row["id"]: {"unique_digest": None, "reason": SUPERSEDED, **relations.get(row["id"], {})} for row, _ in older
+    values: dict[str, dict[str, Any]] = {
+        row["id"]: {"unique_digest": None, **relations.get(row["id"], {})} for row, _ in started
     }
+    for row, _ in older:
+        if row["state"] != RunState.RUNNING or not row["cancel_requested_at"]:  # A pending request keeps its reason.
+            values[row["id"]]["reason"] = SUPERSEDED
     update_runs(connection, values)
 
 
@@ -178,7 +190,8 @@ def _lock_superseded(connection: Connection, newer: Sequence[Row]) -> list[Row]:
         as_indexed(LISTED_SQL),
         runs.c.state == RunState.CANCELED.value,
         among(runs.c.replayed_as, [row["id"] for row in newer]),
-        runs.c.reason == SUPERSEDED,
+        runs.c.available_at < BLOCKED_UNTIL,
+        text(TO_CANCEL_SQL),
         runs.c.cancel_requested_at.is_(None),
     )
     # Find the runs before locking them, because MySQL locks every row that it scans.
@@ -227,7 +240,7 @@ def _reinstate(connection: Connection, older: Sequence[Row], withdrawn: Sequence
             "former_relations": None,
             "batch": batch,
             "replayed_as": None,
-            "reason": None if row["reason"] == SUPERSEDED else row["reason"],
+            "reason": row["reason"] if row["cancel_requested_at"] else None,
         }
         for dependent_id in relations["dependents"]:
             inherited.append(({"depends_on_id": newer_id, "dependent_id": dependent_id}, {"depends_on_id": row["id"]}))

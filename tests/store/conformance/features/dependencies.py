@@ -122,6 +122,25 @@ class Waiting(StoreFixtures):
         await end(store, claim)
         assert count_by_queue(await unblock(store, dead.run_id)) == {"suite": 1}
 
+    async def test_retry_restores_dependents_whatever_the_wording(self, store: Store, travel: Travel) -> None:
+        [first] = await accepted(store, envelope())
+        earlier, unrelated, cascaded = await accepted(store, *(after(first) for _ in range(3)))
+        await cancel_run(store, earlier, f"it waited for {first}, which takes too long")
+        await travel(1)
+        await cancel_run(store, first)
+        await cancel_run(store, unrelated, "not needed")
+        await cancel_run(store, cascaded, f"{first} wurde abgebrochen")
+        await store.runs.reopen(first, None, None)
+        runs = await store.runs.get_each([earlier, unrelated, cascaded])
+        assert [run.is_blocked for run in runs] == [False, False, True]
+
+    async def test_retry_of_dead_letter_restores_no_dependent(self, store: Store) -> None:
+        dead = await end(store, await taken(store), Outcome.FAILED, permanent=True)
+        [dependent] = await accepted(store, after(dead.id))
+        await cancel_run(store, dependent, f"it waited for {dead.id}, which failed")
+        await store.runs.reopen(dead.id, None, None)
+        assert (await store.runs.get(dependent)).state is RunState.CANCELED
+
     async def test_retried_dependent_is_blocked_again(self, store: Store) -> None:
         dependency = await taken(store)
         [dependent] = await accepted(store, after(dependency.run_id))
