@@ -40,7 +40,7 @@ class LazyAdmission:
         return any(_REFERENCES(envelope)) and self._admission.is_needed_without_conflict(envelope)
 
     def lock_timeout(self, envelope: Envelope) -> float | None:
-        return self._admission.lock_timeout(envelope) if has_exclusive_key(envelope) else None
+        return self._admission.key_lock_timeout if has_exclusive_key(envelope) else None
 
     def admit(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None

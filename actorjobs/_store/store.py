@@ -22,7 +22,7 @@ from actorjobs._store.lazy_admission import LazyAdmission
 from actorjobs._store.records import Notification
 from actorjobs._store.schema.comparison import find_unbuilt_indexes
 from actorjobs._store.sql.cipher import Cipher
-from actorjobs._store.sql.database import Database, OnError
+from actorjobs._store.sql.database import Database, OnError, build_topic
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema
 from actorjobs._store.user_transactions import UserTransactions
@@ -228,7 +228,7 @@ class Store:
         If `count` is small, the notification addresses only a few of the queue's
         workers. An empty queue name notifies all workers that settings have changed.
         """
-        self._database.notify(f"{self._context.namespace}/{queue}", count)
+        self._database.notify(build_topic(self._context.namespace, queue), count)
 
     async def open(self, *, migrate: bool | None = None) -> None:
         """Connect and check the schema, unless the store is already open.

@@ -26,6 +26,7 @@ from actorjobs._runtime.external import recorder
 from actorjobs._runtime.runtime import get_store
 from tests.deploy.test_postgres_roles import SQL as ROLES_SQL
 from tests.replication.support import diagnose_replication, fetch_value, migrate
+from tests.support.waiting import becomes
 from tests.system.support.postgres import PostgresServer
 
 LOCAL = "?options=-c%20synchronous_commit%3Dlocal"
@@ -249,8 +250,9 @@ async def test_doctor_warns(primary: str, options: str, expected: str) -> None:
 async def test_dispatch_that_waits_for_the_standby_blocks_no_notification(primary: str) -> None:
     async with open_clients(primary, "client") as (_, client):
         dispatch = asyncio.create_task(client.dispatch(plain.envelope()))
-        while not await fetch_value(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
-            await asyncio.sleep(0.01)
+        await becomes(
+            lambda: fetch_value(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+        )
         # A commit with a notification locks database 0.
         locks = await fetch_value(primary, "SELECT count(*) FROM pg_locks WHERE locktype = 'object' AND objid = 0")
         await assert_unacknowledged(primary, dispatch)

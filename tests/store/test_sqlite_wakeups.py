@@ -139,6 +139,19 @@ async def test_worker_that_does_not_read_its_socket_never_blocks_a_writer(stores
         await notified.wait()
 
 
+async def test_full_buffer_wakes_every_queue(stores: Stores, sqlite_url: str) -> None:
+    """The signal for another queue may have been dropped."""
+    store = await stores.opened(sqlite_url)
+    queues: list[str | None] = []
+    async with store.listen(lambda notification: queues.append(notification.queue)):
+        await until(lambda: queues)
+        queues.clear()
+        write_without_signal(sqlite_url)
+        for _ in range(wakeups.MIN_BUFFERED_SIGNALS):
+            wakeups.wake_workers(str(wakeup_path(sqlite_url)), wakeups.encode_topic("default/mail"))
+        await until(lambda: None in queues)
+
+
 @pytest.mark.parametrize(("mode", "directory_mode"), [(0o600, 0o700), (0o660, 0o770)])
 async def test_socket_has_the_permissions_of_the_file(
     stores: Stores, sqlite_url: str, mode: int, directory_mode: int

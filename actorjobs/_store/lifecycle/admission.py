@@ -166,8 +166,9 @@ class Admission:
             return True
         return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
-    def lock_timeout(self, envelope: Envelope) -> float | None:
-        return KEY_LOCK_TIMEOUT if has_exclusive_key(envelope) else None
+    @property
+    def key_lock_timeout(self) -> float:
+        return KEY_LOCK_TIMEOUT
 
     def admit(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None

@@ -59,6 +59,10 @@ succeeded, because only these wait for a synchronous standby when they change no
 TIMEOUT_SECONDS = 10.0
 
 
+def build_topic(namespace: str, queue: str) -> str:
+    return f"{namespace}/{queue}"
+
+
 class PipelinedConnection(ABC):
     """A connection that can send several executions of a statement in one round trip."""
 

@@ -10,7 +10,7 @@ from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.file_info import read_file_info
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
-from actorjobs._store.backends.sqlite.wakeups import TOPIC, wake_workers_of
+from actorjobs._store.backends.sqlite.wakeups import encode_topic, wake_workers_of
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database
@@ -32,7 +32,7 @@ def _create_dialect(clock: Clock) -> Dialect:
 
 
 def _notify(driver_connection: Any, topic: str, count: float) -> None:
-    wake_workers_of(driver_connection, TOPIC + topic.encode())
+    wake_workers_of(driver_connection, encode_topic(topic))
 
 
 BACKEND = Backend(

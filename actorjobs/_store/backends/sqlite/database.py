@@ -36,8 +36,8 @@ from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import (
     COMMITTED,
     SIGNAL_KEY,
-    TOPIC,
     WakeupListener,
+    encode_topic,
     wake_workers,
     wakeup_directory,
 )
@@ -190,7 +190,9 @@ class SqliteDatabase:
         def with_signal(connection: Connection) -> tuple[T, bytes | None]:
             raw: Any = connection.connection.driver_connection
             before = raw.total_changes
-            return work(connection), connection.info.pop(SIGNAL_KEY, COMMITTED) if raw.total_changes != before else None
+            result = work(connection)
+            signal = connection.info.pop(SIGNAL_KEY, COMMITTED)
+            return result, signal if raw.total_changes != before else None
 
         result, signal = self._transact(self._writer_engine, with_signal)
         if signal is not None:
@@ -266,7 +268,7 @@ class SqliteDatabase:
 
     def _send_topics(self) -> None:
         while self._topics:
-            self._wake_workers(TOPIC + self._topics.pop().encode())
+            self._wake_workers(encode_topic(self._topics.pop()))
 
     async def wipe(self, *, erased: bool) -> str | None:
         """Purge deleted data from the database's files.

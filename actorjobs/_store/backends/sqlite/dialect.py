@@ -18,7 +18,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
-from actorjobs._store.backends.sqlite.wakeups import PENDING, SIGNAL_KEY, TOPIC, wake_workers_of
+from actorjobs._store.backends.sqlite.wakeups import PENDING, SIGNAL_KEY, encode_topic, wake_workers_of
 from actorjobs._store.schema.columns import from_micros, read_id, to_bytes, to_micros
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
@@ -32,6 +32,7 @@ from actorjobs._store.schema.tables import (
     runs,
     steps,
 )
+from actorjobs._store.sql.database import build_topic
 from actorjobs._store.sql.dialect import Dialect, KeyColumn, KeyRange, NewKeys, json_path
 from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
 from actorjobs._store.sql.rows import (
@@ -195,7 +196,7 @@ class SqliteDialect(Dialect):
     def insert_and_notify(self, connection: Connection, namespace: str, new: NewRun) -> bool | None:
         if not any(self.add_runs(connection, namespace, [new])):
             return None
-        connection.info[SIGNAL_KEY] = TOPIC + f"{namespace}/{new[0].queue}".encode()
+        connection.info[SIGNAL_KEY] = encode_topic(build_topic(namespace, new[0].queue))
         return True
 
     def find_by_key(

@@ -47,6 +47,10 @@ MAX_ADDRESS_BYTES = 100
 _random = random.Random()
 
 
+def encode_topic(topic: str) -> bytes:
+    return TOPIC + topic.encode()
+
+
 def wakeup_directory(database: str) -> str:
     return f"{os.path.realpath(database)}-wakeups"
 
