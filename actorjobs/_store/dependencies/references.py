@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
+from typing import TypeAlias
 
 import orjson
 from sqlalchemy import Connection, insert, select
@@ -22,6 +23,9 @@ from actorjobs._store.sql.rows import Row
 from actorjobs._store.versions.keys import fetch_holders
 from actorjobs._store.versions.results import find_source_versions
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStateConflict
+
+Errors: TypeAlias = dict[int, ActorJobsError | None]
+"""The errors of envelopes, by position. `None` overrides the error of another check."""
 
 
 def has_dependencies(envelope: Envelope) -> bool:
@@ -48,68 +52,80 @@ def check_dependencies(
     batch is closed, if it comes from a stale attempt, or if its `replay_if` condition no
     longer holds.
     """
-    batch_ids = {parse_batch_id(envelope.batch) for envelope in envelopes if envelope.batch is not None}
-    closed = check_batches_open(context, connection, batch_ids) if batch_ids else {}
-    external_ids = {after.id for envelope in envelopes for after in envelope.after} - {
-        envelope.id for envelope in envelopes if is_run_id(envelope.id)
+    closed = _check_batches(context, connection, envelopes)
+    new_ids = {envelope.id for envelope in envelopes if is_run_id(envelope.id)}
+    external_ids = {after.id for envelope in envelopes for after in envelope.after} - new_ids
+    missing = _check_existence(context, connection, envelopes, external_ids) if external_ids else {}
+    cycles = _check_cycles(context, connection, envelopes, external_ids)
+    errors = missing | closed | cycles | _check_staleness(connection, envelopes)  # Later results take precedence.
+    return {index: error for index, error in errors.items() if error is not None}
+
+
+def _check_batches(context: StoreContext, connection: Connection, envelopes: Sequence[Envelope]) -> Errors:
+    """Share-lock the batches, and reject new runs for those that are closed."""
+    batch_ids = {
+        i: parse_batch_id(envelope.batch) for i, envelope in enumerate(envelopes) if envelope.batch is not None
     }
-    missing = (
-        external_ids - _existing_ids(context, connection, list(filter(is_run_id, external_ids)))
-        if external_ids
-        else external_ids
-    )
-    upstream_by_batch: defaultdict[str, set[str]] = defaultdict(set)
-    for envelope in envelopes if external_ids else ():
-        if envelope.batch is not None:
-            upstream_by_batch[envelope.batch] |= external_ids.intersection(after.id for after in envelope.after)
-    late = {
-        index: envelope
-        for index, envelope in enumerate(envelopes)
-        if envelope.batch and parse_batch_id(envelope.batch) in closed
-    }
+    closed = check_batches_open(context, connection, set(batch_ids.values())) if batch_ids else {}
+    late = {index: envelopes[index] for index, batch_id in batch_ids.items() if batch_id in closed}
     # Code that refills a closed batch may repeat the dispatches that are already in it.
     repeated = _find_in_batch(context, connection, late) if late else set[int]()
-    holders = _find_key_holders(
-        context, connection, {index: envelope for index, envelope in enumerate(envelopes) if envelope.after}
-    )
-    upstream = Upstream(
-        connection,
-        {after.id for index in holders for after in envelopes[index].after}.union(*upstream_by_batch.values()),
-    )
+    return {index: None if index in repeated else closed[batch_ids[index]] for index in late}
+
+
+def _check_existence(
+    context: StoreContext, connection: Connection, envelopes: Sequence[Envelope], external_ids: set[str]
+) -> Errors:
+    missing = external_ids - _existing_ids(context, connection, list(filter(is_run_id, external_ids)))
+    errors: Errors = {}
+    for index, envelope in enumerate(envelopes):
+        if unknown := [after.id for after in envelope.after if after.id in missing]:
+            message = f"after= refers to run or batch {unknown[0]!r}, which does not exist or is not committed yet."
+            errors[index] = RunNotFound(message)
+    return errors
+
+
+def _check_cycles(
+    context: StoreContext, connection: Connection, envelopes: Sequence[Envelope], external_ids: set[str]
+) -> Errors:
+    dependents = {index: envelope for index, envelope in enumerate(envelopes) if envelope.after}
+    awaited = {index: [after.id for after in envelope.after] for index, envelope in dependents.items()}
+    upstream_by_batch: defaultdict[str, set[str]] = defaultdict(set)
+    for index, envelope in dependents.items() if external_ids else ():
+        if envelope.batch is not None:
+            upstream_by_batch[envelope.batch] |= external_ids.intersection(awaited[index])
+    holders = _find_key_holders(context, connection, dependents)
+    upstream = Upstream(connection, set[str]().union(*(awaited[i] for i in holders), *upstream_by_batch.values()))
     dependents_by_batch = {batch: upstream.find_dependents(batch, ids) for batch, ids in upstream_by_batch.items()}
-    errors: dict[int, ActorJobsError] = {}
     cycle = _find_cycle(envelopes)
-    stale = _find_stale_replays(connection, envelopes)
+    errors: Errors = {}
+    for index, envelope in dependents.items():
+        if cyclic := [other for other in awaited[index] if other in dependents_by_batch.get(envelope.batch or "", ())]:
+            errors[index] = InvalidOption(
+                f"after= would create a dependency cycle: {cyclic[0]} cannot finish before this run, "
+                f"which is in batch {envelope.batch}."
+            )
+        elif envelope.id in cycle:
+            message = f"after= would create a dependency cycle in which no run could start: {' after '.join(cycle)}."
+            errors[index] = InvalidOption(message)
+        elif index in holders and holders[index]["id"] in upstream.walk(awaited[index]):
+            errors[index] = InvalidOption(
+                f"after= would create a dependency cycle: it refers to a dependent of run {holders[index]['id']}, "
+                "which this run would replace."
+            )
+    return errors
+
+
+def _check_staleness(connection: Connection, envelopes: Sequence[Envelope]) -> Errors:
+    stale_replays = _find_stale_replays(connection, envelopes)
     stale_attempts = _find_stale_attempts(connection, envelopes)
+    errors: Errors = {}
     for index, envelope in enumerate(envelopes):
         if envelope.added_by in stale_attempts:
             message = f"Cannot add runs to batch {envelope.batch}, because a later attempt has taken over this run."
             errors[index] = RunStateConflict(message)
-        elif index in stale:
+        elif index in stale_replays:
             errors[index] = RunStateConflict(f"Run {envelope.replay_of} was retried or replayed in the meantime.")
-        elif cyclic := [
-            after.id for after in envelope.after if after.id in dependents_by_batch.get(envelope.batch or "", ())
-        ]:
-            message = (
-                f"after= would create a dependency cycle: {cyclic[0]} cannot finish before this run, "
-                f"which is in batch {envelope.batch}."
-            )
-            errors[index] = InvalidOption(message)
-        elif envelope.id in cycle:
-            message = f"after= would create a dependency cycle in which no run could start: {' after '.join(cycle)}."
-            errors[index] = InvalidOption(message)
-        elif envelope.batch is not None and (error := closed.get(parse_batch_id(envelope.batch))) is not None:
-            if index not in repeated:
-                errors[index] = error
-        elif unknown := [after.id for after in envelope.after if after.id in missing]:
-            message = f"after= refers to run or batch {unknown[0]!r}, which does not exist or is not committed yet."
-            errors[index] = RunNotFound(message)
-        elif index in holders and holders[index]["id"] in upstream.walk(after.id for after in envelope.after):
-            message = (
-                f"after= would create a dependency cycle: it refers to a dependent of run {holders[index]['id']}, "
-                "which this run would replace."
-            )
-            errors[index] = InvalidOption(message)
     return errors
 
 

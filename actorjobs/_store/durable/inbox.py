@@ -196,20 +196,9 @@ def _find_recipients(
 def _send(
     context: StoreContext, connection: Connection, outgoing: Sequence[Message], *, skip_locked: bool
 ) -> list[Delivery | Exception]:
-    run_ids = _find_recipients(context, connection, [(message.recipient, message.aliases) for message in outgoing])
-    locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
-    replayed = (run_id for run_id, run in locked.items() if run["replayed_as"])
-    holders = find_current_holders(context, connection, replayed, same_payload=True)
-    successors = {run_id: holder["id"] for run_id, holder in holders.items()}
-    if successors:
-        run_ids = [successors.get(run_id or "", run_id) for run_id in run_ids]
-        locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
+    run_ids, locked, skipped = _lock_recipients(context, connection, outgoing, skip_locked=skip_locked)
     now = context.now(connection)  # A wait's timeout is decided under the same lock, so read the time after locking.
-    sent_keys = [message.key for message in outgoing if message.key]
-    keys = _find_keys(context, connection, locked, sent_keys)
-    if sent_keys and (keyed := [run_id for run_id, run in locked.items() if run["idempotency_key"]]):
-        early = _select_early(context).where(among(runs.c.id, keyed), among(messages.c.key, sent_keys))
-        keys.update((row.recipient_id, row.key) for row in connection.execute(early))
+    keys = _find_used_keys(context, connection, outgoing, locked)
     rows: list[dict[str, Any]] = []
     results: list[Delivery | Exception] = []
     for message, run_id in zip(outgoing, run_ids, strict=True):
@@ -232,6 +221,33 @@ def _send(
         result._replace(due=due.pop(result.run_id or "", None)) if isinstance(result, Delivery) else result
         for result in results
     ]
+
+
+def _lock_recipients(
+    context: StoreContext, connection: Connection, outgoing: Sequence[Message], *, skip_locked: bool
+) -> tuple[list[str | None], dict[str, Row], set[str]]:
+    """Return the ID of each recipient or its successor, the locked rows, and the skipped IDs."""
+    run_ids = _find_recipients(context, connection, [(message.recipient, message.aliases) for message in outgoing])
+    locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
+    replayed = (run_id for run_id, run in locked.items() if run["replayed_as"])
+    holders = find_current_holders(context, connection, replayed, same_payload=True)
+    successors = {run_id: holder["id"] for run_id, holder in holders.items()}
+    if successors:
+        run_ids = [successors.get(run_id or "", run_id) for run_id in run_ids]
+        locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
+    return run_ids, locked, skipped
+
+
+def _find_used_keys(
+    context: StoreContext, connection: Connection, outgoing: Sequence[Message], locked: dict[str, Row]
+) -> set[tuple[str | None, str | None]]:
+    """Return the message keys that the locked runs already have or have yet to adopt."""
+    sent_keys = [message.key for message in outgoing if message.key]
+    keys = _find_keys(context, connection, locked, sent_keys)
+    if sent_keys and (keyed := [run_id for run_id, run in locked.items() if run["idempotency_key"]]):
+        early = _select_early(context).where(among(runs.c.id, keyed), among(messages.c.key, sent_keys))
+        keys.update((row.recipient_id, row.key) for row in connection.execute(early))
+    return keys
 
 
 def _check_open(run: Row) -> RunStateConflict | None:

@@ -177,58 +177,11 @@ class DependencyStore(Repository):
                 _decide(connection, run_ids) or find_next_actions(connection, batch_ids, self._context.now(connection))
             )
 
-        def work(connection: Connection) -> UnblockResult:
-            run_ids, batch_ids = find(connection)
-            actions = find_next_actions(
-                connection, _lock(connection, batches, batch_ids), self._context.now(connection)
-            )
-            decisions = _decide(connection, run_ids)
-            locked = _lock(connection, runs, decisions)
-            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id in locked}
-            to_cancel = [run_id for run_id, reason in decisions.items() if reason]
-            if to_cancel:
-                # A dependency may be retried or replayed concurrently, and then its dependents must
-                # keep waiting. Lock the dependencies and decide again before canceling anything.
-                awaited = connection.execute(_RUN_DEPENDENCIES.where(dependencies.c.dependent_id.in_(to_cancel))).all()
-                locked = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
-                for run_id in to_cancel:
-                    del decisions[run_id]
-                undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in locked}
-                decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
-            missing = _find_missing_inputs(connection, [run_id for run_id, reason in decisions.items() if not reason])
-            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in missing}
-            payloads, versions, deferred, rejected = _merge_payloads(
-                self._context, connection, [run_id for run_id in decisions if not decisions[run_id]]
-            )
-            skipped = deferred.union(rejected)
-            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in skipped}
-            decisions |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
-            # Read the time last, so that it is not earlier than any change observed above.
-            now = self._context.now(connection)
-            free = [run_id for run_id, reason in decisions.items() if reason is None]
-            ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
-            canceled = _start_unique(self._context, connection, free, payloads, versions, now)
-            set_link_versions(connection, {run_id: versions[run_id] for run_id in versions.keys() & free})
-            due = _start(connection, free, payloads, now)
-            reasons = {run_id: reason for run_id, reason in decisions.items() if reason}
-            canceled += _finish(connection, reasons, RunState.CANCELED, now)
-            failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
-            taken, called = perform_actions(self._context, connection, actions)
-            if not (due or canceled or failed or taken):  # Everything was left to other processes.
-                return UnblockResult()
-            return UnblockResult(
-                due=due,
-                canceled=canceled,
-                failed=failed,
-                callbacks=called,
-                ended=ended,
-                batches=list(find_parent_batches(connection, ended)),
-                has_more=len(run_ids) >= BATCH_SIZE,
-            )
-
         if not await self._context.database.read(has_work):
             return UnblockResult()
-        return await self._context.database.write(work)
+        return await self._context.database.write(
+            lambda connection: _apply(self._context, connection, *find(connection))
+        )
 
     @writes
     def resume(self, connection: Connection, batch_id: str) -> None:
@@ -279,6 +232,60 @@ class DependencyStore(Repository):
         )
         is_still_blocked = dependencies.c.dependent_id.in_(select(runs.c.id).where(*IS_BLOCKED))
         return _fetch_dependencies(connection, _DEPENDENCIES.where(*is_dead, is_still_blocked).limit(limit))
+
+
+def _apply(
+    context: StoreContext, connection: Connection, run_ids: Collection[str], batch_ids: Collection[str]
+) -> UnblockResult:
+    """Advance those of the runs and batches that are ready and can be locked."""
+    actions = find_next_actions(connection, _lock(connection, batches, batch_ids), context.now(connection))
+    decisions = _lock_and_decide(connection, run_ids)
+    reasons = {run_id: reason for run_id, reason in decisions.items() if reason}
+    ready = [run_id for run_id in decisions if run_id not in reasons]
+    missing = _find_missing_inputs(connection, ready)
+    ready = [run_id for run_id in ready if run_id not in missing]
+    payloads, versions, deferred, rejected = _merge_payloads(context, connection, ready)
+    reasons |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
+    skipped = deferred.union(rejected, reasons)
+    # Read the time last, so that it is not earlier than any change observed above.
+    now = context.now(connection)
+    free = [run_id for run_id in ready if run_id not in skipped]
+    ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
+    canceled = _start_unique(context, connection, free, payloads, versions, now)
+    set_link_versions(connection, {run_id: versions[run_id] for run_id in versions.keys() & free})
+    due = _start(connection, free, payloads, now)
+    canceled += _finish(connection, reasons, RunState.CANCELED, now)
+    failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
+    taken, called = perform_actions(context, connection, actions)
+    if not (due or canceled or failed or taken):  # Everything was left to other processes.
+        return UnblockResult()
+    return UnblockResult(
+        due=due,
+        canceled=canceled,
+        failed=failed,
+        callbacks=called,
+        ended=ended,
+        batches=list(find_parent_batches(connection, ended)),
+        has_more=len(run_ids) >= BATCH_SIZE,
+    )
+
+
+def _lock_and_decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+    """Return the decisions of `_decide` for which the necessary rows could be locked."""
+    decisions = _decide(connection, run_ids)
+    locked = _lock(connection, runs, decisions)
+    decisions = {run_id: reason for run_id, reason in decisions.items() if run_id in locked}
+    to_cancel = [run_id for run_id, reason in decisions.items() if reason]
+    if to_cancel:
+        # A dependency may be retried or replayed concurrently, and then its dependents must
+        # keep waiting. Lock the dependencies and decide again before canceling anything.
+        awaited = connection.execute(_RUN_DEPENDENCIES.where(dependencies.c.dependent_id.in_(to_cancel))).all()
+        locked = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
+        for run_id in to_cancel:
+            del decisions[run_id]
+        undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in locked}
+        decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
+    return decisions
 
 
 def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
