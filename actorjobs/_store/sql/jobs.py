@@ -10,7 +10,7 @@ from functools import lru_cache
 
 import orjson
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import ColumnElement, Connection, select, update
+from sqlalchemy import ColumnElement, Connection, bindparam, select, text, update
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.history import JobHistory, initial_history
@@ -18,6 +18,10 @@ from actorjobs._store.schema.tables import jobs, runs
 from actorjobs._store.sql.dialect import Dialect
 
 CACHE_SECONDS = 10.0
+
+_HISTORIES = select(jobs.c.name, jobs.c.history).where(jobs.c.namespace == bindparam("namespace"))
+# Claims send this statement, and their transactions accept only text.
+_ALL_HISTORIES = text("SELECT name, history FROM actorjobs_jobs WHERE namespace = :namespace")
 
 
 class ScriptResolver:
@@ -78,9 +82,9 @@ class JobHistories:
 
     def load(self, connection: Connection, names: Collection[str] | None = None) -> dict[str, JobHistory]:
         """Read the histories of these jobs, or of all jobs."""
-        query = select(jobs.c.name, jobs.c.history).where(jobs.c.namespace == self._namespace)
-        rows = connection.execute(query if names is None else query.where(jobs.c.name.in_(names)))
-        histories = {row.name: _parse(row.history) or initial_history(row.name) for row in rows}
+        query = _ALL_HISTORIES if names is None else _HISTORIES.where(jobs.c.name.in_(names))
+        rows = connection.execute(query, {"namespace": self._namespace})
+        histories = {name: _parse(history) or initial_history(name) for name, history in rows}
         self._loaded |= histories
         return histories
 

@@ -94,7 +94,7 @@ class _Direct(PipelinedConnection):
     """A stand-in for a connection that sends text statements straight to the driver.
 
     Each statement autocommits, except inside `begin`, where all statements share one
-    pooled connection. Statements other than text go through SQLAlchemy.
+    pooled connection.
 
     For a group of fifty runs, SQLAlchemy's overhead costs as much as the statement
     itself.
@@ -108,8 +108,7 @@ class _Direct(PipelinedConnection):
 
     def execute(self, statement: Any, values: Any = None) -> Any:
         if not isinstance(statement, TextClause):
-            with self._engine.connect() as connection:
-                return connection.execute(statement, values).freeze()()
+            raise TypeError(f'Expected a text() statement with only="text", got {type(statement).__name__}.')
         return self.fetch_many(statement, [values])
 
     def fetch_many(self, statement: TextClause, parameters: Sequence[Mapping[str, Any]]) -> list[Any]:
