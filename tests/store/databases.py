@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ import asyncpg
 import pytest
 from sqlalchemy import Connection, Dialect, Engine, create_engine, text, update
 from sqlalchemy.engine import make_url
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
@@ -24,6 +25,7 @@ from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance import OpenStore, OpenTransaction
+from tests.support.waiting import polling
 
 
 class _CompiledStatements(LRUCache[Any, Any]):
@@ -78,7 +80,7 @@ async def create_database(server: str, *, is_migrated: bool = True) -> str:
     """Create a database on the server and return its URL."""
     name = f"actorjobs_test_{os.getpid()}_{os.urandom(3).hex()}"
     await _execute_on_server(server, f"CREATE DATABASE {name}")
-    if _is_postgres(server):
+    if is_postgres(server):
         await _execute_on_server(server, f"ALTER DATABASE {name} SET synchronous_commit = off")
     url = make_url(server).set(database=name)
     if is_migrated:
@@ -89,14 +91,14 @@ async def create_database(server: str, *, is_migrated: bool = True) -> str:
     return url.render_as_string(hide_password=False)
 
 
-def _is_postgres(url: str) -> bool:
+def is_postgres(url: str) -> bool:
     return make_url(url).get_backend_name() in ("postgres", "postgresql")
 
 
 async def emptied(url: str) -> None:
     """Delete every row."""
     statements = [f"DELETE FROM {table}" for table in metadata.tables]
-    if _is_postgres(url):  # Use one round trip, because most tests start with this.
+    if is_postgres(url):  # Use one round trip, because most tests start with this.
         connection = await asyncpg.connect(url)
         await connection.execute("; ".join(statements))
         await connection.close()
@@ -109,7 +111,7 @@ async def emptied(url: str) -> None:
 
 
 async def drop_database(server: str, url: str) -> None:
-    force = "WITH (FORCE)" if _is_postgres(server) else ""
+    force = "WITH (FORCE)" if is_postgres(server) else ""
     await _execute_on_server(server, f"DROP DATABASE {make_url(url).database} {force}")
 
 
@@ -122,7 +124,7 @@ async def _execute_on_server(server: str, statement: str) -> None:
 
 def admin_engine(url: str, **options: Any) -> AsyncEngine:
     """Create an engine that is independent of any store."""
-    driver = "postgresql+asyncpg" if _is_postgres(url) else "mysql+asyncmy"
+    driver = "postgresql+asyncpg" if is_postgres(url) else "mysql+asyncmy"
     return create_async_engine(make_url(url).set(drivername=driver), **options)
 
 
@@ -255,3 +257,23 @@ async def is_unavailable(stores: Stores, url: str) -> str:
     assert SECRET not in store.url
     assert "\n" not in str(raised.value)
     return str(raised.value)
+
+
+async def kill_connections(admin: AsyncEngine) -> int:
+    """Close the other connections to the database, and return their number."""
+    async with admin.connect() as connection:
+        if admin.dialect.name == "postgresql":
+            query = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()"
+            result = await connection.execute(text(f"{query} AND pid <> pg_backend_pid()"))
+            return int(result.scalar_one())
+        query = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
+        ids: Sequence[int] = ()
+        async for _ in polling():
+            # MySQL fails this query (error 3854) while another session's statement contains binary data.
+            with suppress(OperationalError):
+                ids = (await connection.execute(text(query))).scalars().all()
+                break
+        for connection_id in ids:
+            with suppress(Exception):  # The connection may already be closed.
+                await connection.execute(text(f"KILL {int(connection_id)}"))
+        return len(ids)

@@ -3,37 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 from datetime import timedelta
-from random import Random
-from typing import Any
 
 import pytest
 from sqlalchemy import Connection, create_engine, event, inspect, text
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import DataError, OperationalError, PendingRollbackError
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.run import Accepted, Outcome, RunState
+from actorjobs._model.claims import ClaimRequest
+from actorjobs._model.run import Accepted, RunState
 from actorjobs._store.backends.mysql.dialect import MysqlDialect
 from actorjobs._store.backends.registry import upgrade_sql
-from actorjobs._store.lifecycle import admission
 from actorjobs._store.schema.columns import to_bytes
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
-from actorjobs._store.store import Store, open_store
+from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
-    InvalidOption,
     SchemaOutdated,
     StorePermissionDenied,
     StoreUnavailable,
-    TransactionRolledBack,
     ValueRejected,
 )
 from tests.store.conformance.features.uniqueness import unique
@@ -48,8 +42,6 @@ from tests.store.conformance.support import (
     envelope,
     expire,
     take,
-    taken,
-    worker,
 )
 from tests.store.databases import (
     SECRET,
@@ -59,7 +51,7 @@ from tests.store.databases import (
     drop_database,
     is_unavailable,
 )
-from tests.support.waiting import TIMEOUT_SECONDS
+from tests.support.waiting import polling
 
 
 @pytest.fixture
@@ -75,41 +67,7 @@ async def admin(mariadb_url: str) -> AsyncGenerator[AsyncEngine]:
     await engine.dispose()
 
 
-async def polling() -> AsyncIterator[None]:
-    """Yield repeatedly until the caller breaks, and fail after `TIMEOUT_SECONDS`."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
-        yield
-        await asyncio.sleep(0.05)
-    raise AssertionError("Timed out waiting for the condition.")
-
-
 # --- URLs ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "url",
-    [
-        f"mysql://user:{SECRET}@localhost:99999/jobs",
-        f"mysql://user:{SECRET}@localhost:port/jobs",
-        f"mysql://user:{SECRET}@localhost",
-        f"mysql://user:{SECRET}@localhost/",
-        f"mysql://user:{SECRET}@localhost/jobs?ssl=perhaps",
-        f"mysql://user:{SECRET}@localhost/jobs?pool_size=many",
-        f"mysql://user:{SECRET}@localhost/jobs?charset=latin1",
-        f"mysql://user:{SECRET}@localhost/jobs?unix_socket=/tmp/x",
-    ],
-)
-async def test_invalid_url_is_rejected_with_one_line_error(url: str) -> None:
-    with pytest.raises(InvalidOption) as raised:
-        await open_store(url, namespace="default", clock=SystemClock())
-    assert SECRET not in str(raised.value)
-    assert "\n" not in str(raised.value)
-
-
-async def test_unreachable_server_is_unavailable(stores: Stores, closed_port: int) -> None:
-    for host in ("127.0.0.1", "no-such-host.invalid"):
-        assert host in await is_unavailable(stores, f"mysql://user:{SECRET}@{host}:{closed_port}/jobs")
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", b"\x05\x00\x00\x00\xff\x10\x04ab"])
@@ -121,16 +79,6 @@ async def test_server_that_rejects_connection_is_unavailable(stores: Stores, res
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         await is_unavailable(stores, f"mysql://user:{SECRET}@127.0.0.1:{port}/jobs")
-
-
-async def test_login_failure_does_not_reveal_password(stores: Stores, mariadb_url: str) -> None:
-    url = make_url(mariadb_url)
-    for invalid_url in (
-        url.set(username="unknown-user", password=SECRET),
-        url.set(password=SECRET, database="no-such-database"),
-        url.set(database="no_such_database"),
-    ):
-        await is_unavailable(stores, invalid_url.render_as_string(hide_password=False))
 
 
 @pytest.mark.parametrize("scheme", ["mysql", "mariadb", "mysql+asyncmy", "mariadb+asyncmy", "mysql+aiomysql"])
@@ -180,32 +128,6 @@ async def empty_url(mariadb_server: str) -> AsyncGenerator[str]:
     url = await create_database(mariadb_server, is_migrated=False)
     yield url
     await drop_database(mariadb_server, url)
-
-
-@pytest.mark.core
-async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
-    assert await store.schema_version() is None
-    with pytest.raises(SchemaOutdated, match="actorjobs db upgrade"):
-        await store.open()
-    for _ in range(2):
-        await store.migrate()
-        await store.open()
-        assert await store.schema_version() == HEAD
-    await accepted(store, envelope())
-
-
-async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
-    await store.migrate()
-    async with store.engine.begin() as connection:
-        await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
-    await accepted(await stores.opened(empty_url), envelope())
-    async with store.engine.begin() as connection:
-        await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
-    for attempt in (store.open, store.migrate):
-        with pytest.raises(SchemaOutdated, match=r"9999.*Upgrade the actorjobs package"):
-            await attempt()
 
 
 @pytest.mark.core
@@ -368,38 +290,6 @@ async def test_session_settings_override_server_defaults(store: Store) -> None:
 # --- Time ------------------------------------------------------------------------------------------------------------
 
 
-class SkewedClock(SystemClock):
-    """A clock that is one hour fast."""
-
-    def now(self) -> Any:
-        return super().now() + timedelta(hours=1)
-
-
-async def test_timestamps_use_database_clock(stores: Stores, mariadb_url: str, admin: AsyncEngine) -> None:
-    store = await stores.opened(mariadb_url, clock=SkewedClock())
-    registered_at = await store.workers.register(worker())
-    claim = await taken(store, expires_in=60)
-    [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
-    assert state is RunState.RETRYING
-    assert await expire(store, 10) == []
-    await store.workers.heartbeat("worker-1")
-    [worker_row] = await store.workers.list()
-    await cancel_run(store, claim.run_id)
-    run = await store.runs.get(claim.run_id)
-    async with admin.connect() as connection:
-        now = await connection.run_sync(MysqlDialect(SystemClock()).now)
-    times = [
-        registered_at,
-        worker_row.last_heartbeat_at,
-        claim.claimed_at,
-        run.inserted_at,
-        run.available_at,
-        run.canceled_at,
-    ]
-    times += [entry.at for entry in await store.runs.history(run.id)]
-    assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
-
-
 async def test_callers_time_zone_is_ignored(store: Store) -> None:
     async with store.engine.connect() as connection:
         await connection.execute(text("SET SESSION time_zone = '+09:00'"))
@@ -409,15 +299,6 @@ async def test_callers_time_zone_is_ignored(store: Store) -> None:
     run = await store.runs.get(new.run_id)
     assert abs(run.inserted_at - SystemClock().now()) < timedelta(minutes=1)
     assert run.available_at - run.inserted_at == timedelta(seconds=1)
-
-
-async def test_inserted_at_is_dispatch_time_not_transaction_start(store: Store) -> None:
-    async with store.engine.connect() as connection:
-        began = await connection.run_sync(MysqlDialect(SystemClock()).now)
-        await asyncio.sleep(0.3)
-        [new] = await store.dispatches.insert_all([envelope()], connection)
-        await connection.commit()
-    assert (await store.runs.get(new.run_id)).inserted_at - began > timedelta(seconds=0.25)
 
 
 # --- Application transactions ----------------------------------------------------------------------------------------
@@ -467,90 +348,7 @@ async def test_callers_session_settings_are_unchanged(store: Store) -> None:
         await connection.invalidate()
 
 
-async def test_transaction_on_another_backend_is_rejected(store: Store) -> None:
-    engine = create_engine("sqlite://")
-    with Session(engine) as session, pytest.raises(InvalidOption, match="sqlite"):
-        await store.dispatches.insert_all([envelope()], session)
-    engine.dispose()
-
-
 # --- Other transactions ----------------------------------------------------------------------------------------------
-
-
-@asynccontextmanager
-async def hold_key(store: Store, admin: AsyncEngine, key: str) -> AsyncGenerator[None]:
-    """Hold the idempotency key in another open transaction, and roll it back on exit."""
-    async with admin.connect() as connection:
-        await store.dispatches.insert_all([envelope(idempotency_key=key)], connection)
-        yield
-        await connection.rollback()
-
-
-async def test_uncommitted_key_does_not_block_other_dispatches(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 25)
-    key = uuid.uuid4().hex  # Use a new key, because InnoDB also locks the delete-marked entry of an old one.
-    async with hold_key(store, admin, key):
-        keyed = asyncio.create_task(store.dispatches.insert([envelope(idempotency_key=key)]))
-        for number in range(5):  # Dispatch without a key and with other keys.
-            await accepted(store, envelope())
-            await accepted(store, envelope(idempotency_key=f"other-{number}"))
-        assert not keyed.done()
-    [result] = await keyed
-    assert isinstance(result, Accepted)
-
-
-async def test_wait_for_uncommitted_key_times_out(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
-    key = uuid.uuid4().hex  # Use a new key, because InnoDB also locks the delete-marked entry of an old one.
-    async with hold_key(store, admin, key):
-        [result] = await store.dispatches.insert([envelope(idempotency_key=key)])
-        assert isinstance(result, StoreUnavailable)
-    await accepted(store, envelope(idempotency_key=key))
-    async with store.engine.connect() as connection:
-        assert (await connection.execute(text("SELECT @@innodb_lock_wait_timeout"))).scalar_one() == 5
-
-
-async def test_locked_key_fails_only_its_own_run_in_group(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
-    group = [envelope(idempotency_key=f"k{number}") for number in range(20)]
-    async with hold_key(store, admin, "k7"):
-        results = await store.dispatches.insert(group)
-    assert isinstance(results[7], StoreUnavailable)
-    assert group[7].id in str(results[7])
-    for sent, result in zip(group[:7] + group[8:], [*results[:7], *results[8:]], strict=True):
-        assert result == Accepted(run_id=sent.id, existing=False)
-
-
-async def test_uncommitted_key_is_acquired_after_rollback(store: Store, admin: AsyncEngine) -> None:
-    async with hold_key(store, admin, "k"):
-        sent = envelope(idempotency_key="k")
-        keyed = asyncio.create_task(store.dispatches.insert([sent]))
-        await asyncio.sleep(0.2)
-        assert not keyed.done()
-    assert await keyed == [Accepted(run_id=sent.id, existing=False)]
-
-
-async def test_rolled_back_transaction_cannot_be_committed(store: Store) -> None:
-    """MariaDB 11.8 enables `innodb_snapshot_isolation` by default."""
-    async with store.engine.connect() as connection:
-        if not (await connection.execute(text("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"))).all():
-            pytest.skip("MySQL has no such option")
-        await connection.rollback()
-        await connection.execution_options(isolation_level="REPEATABLE READ")
-        await connection.execute(text("SET SESSION innodb_snapshot_isolation = ON"))
-        await connection.execute(text("SELECT count(*) FROM actorjobs_runs"))
-        await accepted(store, envelope(idempotency_key="k"))
-        with pytest.raises(TransactionRolledBack, match="Retry the transaction from the beginning"):
-            await store.dispatches.insert_all([envelope(idempotency_key="k")], connection)
-        with pytest.raises(PendingRollbackError):
-            await connection.commit()
-        await connection.rollback()
 
 
 async def test_group_with_conflicts_inserts_all_other_runs(store: Store) -> None:
@@ -586,37 +384,6 @@ async def test_uncommitted_claim_hides_no_runs_from_newer_workers(store: Store, 
         assert sorted(claim.run_id for claim in result.claims) == sorted(new)
         await connection.rollback()
     assert [claim.run_id for claim in await take(store)] == [supported]
-
-
-async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None:
-    locked, free = await accepted(store, envelope(priority=9), envelope())
-    [expiring] = await accepted(store, envelope(queue="other", expires_in=0))
-    async with admin.begin() as connection:
-        for run_id in (locked, expiring):  # Lock one at a time, or the server may lock the whole small table.
-            await connection.execute(
-                text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE"), {"id": to_bytes(run_id)}
-            )
-        async with asyncio.timeout(60):
-            assert [claim.run_id for claim in await take(store, limit=1)] == [free]
-            assert await take(store) == []
-            assert await expire(store, 10) == []
-    async with asyncio.timeout(60):  # The server may release the locks shortly after the commit.
-        while not (claims := await take(store)):
-            pass
-        while not (expired := await expire(store, 10)):
-            pass
-    assert ([claim.run_id for claim in claims], expired) == ([locked], [expiring])
-
-
-async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine) -> None:
-    run = await brought_to(store, RunState.CANCELED)
-    await asyncio.sleep(0.01)
-    async with admin.begin() as connection:
-        reopened = "UPDATE actorjobs_runs SET state = 'queued', finished_at = NULL WHERE id = :id"
-        await connection.execute(text(reopened), {"id": to_bytes(run.id)})
-        async with asyncio.timeout(60):
-            assert (await store.retention.purge({RunState.CANCELED: 0.0}, 10)).deleted == 0
-    assert (await store.runs.get(run.id)).state is RunState.QUEUED
 
 
 @pytest.mark.core
@@ -684,113 +451,7 @@ async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
     assert len(heavy) == 50
 
 
-@pytest.mark.core
-async def test_concurrent_settles_all_complete(stores: Stores, mariadb_url: str) -> None:
-    """Settle the same runs in different orders, with claims and sweeps, for at least two seconds."""
-    open_stores = [await stores.opened(mariadb_url) for _ in range(3)]
-    await accepted(open_stores[0], *(envelope(max_attempts=10_000) for _ in range(60)))
-    shared: list[Claim] = []
-    done = [0]
-    deadline = time.monotonic() + 2
-
-    def should_continue() -> bool:
-        return time.monotonic() < deadline or done[0] <= 100
-
-    async def settle(store: Store, random: Random) -> None:
-        while should_continue():
-            claims = random.sample(shared, min(len(shared), 30))
-            ends = [ending(claim, random.choice([Outcome.FAILED, Outcome.INTERRUPTED])) for claim in claims]
-            done[0] += sum(state is not None for state in await store.attempts.settle(ends))
-            await asyncio.sleep(0)
-
-    async def claim(store: Store, random: Random) -> None:
-        while should_continue():
-            claims = await take(store, f"worker-{random.randrange(3)}", limit=random.choice([3, 20]))
-            random.shuffle(claims)
-            shared.extend(claims)
-            del shared[:-60]
-            if not claims:
-                await asyncio.sleep(0.005)
-
-    async def sweep(store: Store) -> None:
-        while should_continue():
-            await store.attempts.lost(10)
-            await expire(store, 10)
-            await store.retention.purge({RunState.SUCCEEDED: 0.0}, 10)
-            await store.queues.list()
-
-    work = [settle(store, Random(n)) for n, store in enumerate(open_stores * 2)]
-    work += [claim(store, Random(n)) for n, store in enumerate(open_stores)]
-    await asyncio.gather(*work, sweep(open_stores[0]))
-
-
-async def test_concurrent_keyed_inserts_all_complete(stores: Stores, mariadb_url: str) -> None:
-    open_stores = [await stores.opened(mariadb_url) for _ in range(3)]
-    random = Random(7)
-    for round in range(3):
-        groups = [
-            [envelope(idempotency_key=f"{round}-{key}") for key in random.sample(range(200), 200)] for _ in open_stores
-        ]
-        group_results = await asyncio.gather(
-            *(store.dispatches.insert(group) for store, group in zip(open_stores, groups, strict=True))
-        )
-        results = [result for group in group_results for result in group]
-        assert sum(isinstance(result, Accepted) and not result.existing for result in results) == 200
-        assert sum(isinstance(result, Accepted) for result in results) == 600
-
-
 # --- Lost connections ------------------------------------------------------------------------------------------------
-
-
-async def _kill_all(admin: AsyncEngine) -> int:
-    async with admin.connect() as connection:
-        query = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-        ids: Sequence[int] = ()
-        async for _ in polling():
-            # MySQL fails this query (error 3854) while another session's statement contains binary data.
-            with suppress(OperationalError):
-                ids = (await connection.execute(text(query))).scalars().all()
-                break
-        for connection_id in ids:
-            with suppress(Exception):  # The connection may already be closed.
-                await connection.execute(text(f"KILL {int(connection_id)}"))
-        return len(ids)
-
-
-@pytest.mark.core
-async def test_connections_lost_in_use_are_replaced(store: Store, admin: AsyncEngine) -> None:
-    stopped = asyncio.Event()
-    outages: list[StoreUnavailable] = []
-    new: list[str] = []
-
-    async def work() -> None:
-        while not stopped.is_set():
-            sent = envelope()
-            try:
-                [result] = await store.dispatches.insert([sent])
-                await store.runs.get(sent.id)
-            except StoreUnavailable as outage:
-                outages.append(outage)
-            else:
-                assert isinstance(result, Accepted)
-                new.append(sent.id)
-
-    workers = [asyncio.create_task(work()) for _ in range(4)]
-    for _ in range(5):
-        before = len(new)
-        async for _ in polling():
-            if len(new) > before + 20:
-                break
-        assert await _kill_all(admin) > 0
-    before = len(new)
-    async for _ in polling():
-        if len(new) > before + 20:
-            break
-    stopped.set()
-    await asyncio.gather(*workers)
-    assert outages, "the connections were in use"
-    assert len(outages) < 200
-    assert set(new) <= set(await store.runs.states(new))
 
 
 class TcpProxy:
@@ -844,35 +505,6 @@ async def test_store_reconnects_after_server_outage(stores: Stores, mariadb_url:
     assert len(await take(store)) >= 2
     await store.close()
     await proxy.close()
-
-
-async def _dispatch(store: Store) -> None:
-    await store.dispatches.insert([envelope(idempotency_key="k")])
-
-
-async def _list(store: Store) -> None:
-    await store.runs.list(EVERYTHING, limit=5, cursor=None)
-
-
-async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEngine) -> None:
-    await accepted(store, envelope())
-    random = Random(7)
-    operations: list[Callable[[Store], Coroutine[Any, Any, object]]] = [_dispatch, take, _list]
-    for _ in range(40):
-        caller = asyncio.create_task(random.choice(operations)(store))
-        await asyncio.sleep(random.random() * 0.01)
-        caller.cancel()
-        with suppress(asyncio.CancelledError):
-            await caller
-    [run_id] = await accepted(store, envelope())
-    assert (await store.runs.get(run_id)).id == run_id, "a query must not receive the result of a canceled query"
-    async for _ in polling():
-        async with admin.connect() as connection:
-            query = """SELECT count(*) FROM information_schema.innodb_trx t
-              JOIN information_schema.processlist p ON p.id = t.trx_mysql_thread_id
-              WHERE p.db = DATABASE() AND p.id <> CONNECTION_ID()"""
-            if (await connection.execute(text(query))).scalar_one() == 0:
-                break
 
 
 # --- Query plans -----------------------------------------------------------------------------------------------------

@@ -6,42 +6,33 @@ import asyncio
 import re
 import shutil
 import socket
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import event, text
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-from sqlalchemy.orm import Session
 
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
-from actorjobs._store.lifecycle import admission
 from actorjobs._store.purge import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
+from actorjobs._store.schema.tables import HEAD, runs
 from actorjobs._store.sql import migrate, pooled, scan_cursor
-from actorjobs._store.sql.new_rows import envelopes_to_rows
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
-    SchemaOutdated,
     StorePermissionDenied,
     StoreUnavailable,
-    TransactionRolledBack,
     ValueRejected,
 )
 from tests.compatibility.next_release import NEXT
@@ -51,14 +42,11 @@ from tests.store.conformance.support import (
     QUEUE,
     accepted,
     brought_to,
-    cancel_run,
     end,
     ending,
     envelope,
-    expire,
     take,
     taken,
-    worker,
 )
 from tests.store.databases import (
     SECRET,
@@ -67,9 +55,10 @@ from tests.store.databases import (
     create_database,
     drop_database,
     is_unavailable,
+    kill_connections,
 )
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import TIMEOUT_SECONDS, answered
+from tests.support.waiting import TIMEOUT_SECONDS, answered, polling
 
 
 @pytest.fixture
@@ -85,38 +74,7 @@ async def admin(postgres_url: str) -> AsyncGenerator[AsyncEngine]:
     await engine.dispose()
 
 
-async def polling() -> AsyncIterator[None]:
-    """Yield repeatedly until the caller breaks, and fail after `TIMEOUT_SECONDS`."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
-        yield
-        await asyncio.sleep(0.05)
-    raise AssertionError("Timed out waiting for the condition.")
-
-
 # --- URLs ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "url",
-    [
-        f"postgresql://user:{SECRET}@localhost:99999/jobs",
-        f"postgresql://user:{SECRET}@localhost:port/jobs",
-        f"postgresql://user:{SECRET}@localhost",
-        f"postgresql://user:{SECRET}@localhost/jobs?sslmode=perhaps",
-        f"postgresql://user:{SECRET}@localhost/jobs?pool=7",
-        f"postgresql://user:{SECRET}@localhost/jobs?prepared_statements=maybe",
-        f"postgresql://user:{SECRET}@localhost/jobs?target_session_attrs=writer",
-        f"postgresql://user:{SECRET}@localhost/jobs?pool_size=1",
-        f"postgresql://user:{SECRET}@localhost/jobs?listen=other:port",
-        f"postgresql://user:{SECRET}@one:5432,two:99999/jobs",
-    ],
-)
-async def test_invalid_url_is_rejected_with_one_line_error(url: str) -> None:
-    with pytest.raises(InvalidOption) as raised:
-        await open_store(url, namespace="default", clock=SystemClock())
-    assert SECRET not in str(raised.value)
-    assert "\n" not in str(raised.value)
 
 
 async def test_session_in_tenant_schema_loses_no_run(store: Store, admin: AsyncEngine) -> None:
@@ -133,11 +91,6 @@ async def test_session_in_tenant_schema_loses_no_run(store: Store, admin: AsyncE
         [accepted] = await store.dispatches.insert_all([envelope()], session)
         await session.commit()
     assert (await store.runs.get(accepted.run_id)).state is RunState.QUEUED
-
-
-async def test_unreachable_server_is_unavailable(stores: Stores, closed_port: int) -> None:
-    for host in ("127.0.0.1", "no-such-host.invalid"):
-        assert host in await is_unavailable(stores, f"postgresql://user:{SECRET}@{host}:{closed_port}/jobs")
 
 
 NOT_POSTGRES = b"HTTP/1.1 400 Bad Request\r\n\r\n"
@@ -158,15 +111,6 @@ async def test_server_that_rejects_connection_is_unavailable(stores: Stores, res
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         await is_unavailable(stores, f"postgresql://user:{SECRET}@127.0.0.1:{port}/jobs?sslmode=disable")
-
-
-async def test_login_failure_does_not_reveal_password(stores: Stores, postgres_url: str) -> None:
-    url = make_url(postgres_url)
-    for invalid_url in (
-        url.set(username="unknown-user", password=SECRET),
-        url.set(password=SECRET, database="no-such-database"),
-    ):
-        await is_unavailable(stores, invalid_url.render_as_string(hide_password=False))
 
 
 @pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgresql+asyncpg"])
@@ -349,6 +293,13 @@ async def test_only_data_errors_raise_value_rejected(store: Store, state: str, k
     await accepted(store, envelope())
 
 
+async def test_text_transaction_rejects_other_statements(store: Store) -> None:
+    """They would need a second connection, outside the transaction."""
+    with pytest.raises(TypeError, match="got Select"):
+        await store._database.write(lambda connection: connection.execute(runs.select()), only="text")
+    assert await store._database.write(store._context.jobs.load, only="text") == {}
+
+
 # --- Schema ----------------------------------------------------------------------------------------------------------
 
 
@@ -358,31 +309,6 @@ async def empty_url(postgres_server: str) -> AsyncGenerator[str]:
     url = await create_database(postgres_server, is_migrated=False)
     yield url
     await drop_database(postgres_server, url)
-
-
-async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
-    assert await store.schema_version() is None
-    with pytest.raises(SchemaOutdated, match="actorjobs db upgrade"):
-        await store.open()
-    for _ in range(2):
-        await store.migrate()
-        await store.open()
-        assert await store.schema_version() == HEAD
-    await accepted(store, envelope())
-
-
-async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
-    await store.migrate()
-    async with store.engine.begin() as connection:
-        await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
-    await accepted(await stores.opened(empty_url), envelope())
-    async with store.engine.begin() as connection:
-        await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
-    for attempt in (store.open, store.migrate):
-        with pytest.raises(SchemaOutdated, match=r"9999.*Upgrade the actorjobs package"):
-            await attempt()
 
 
 NEXT_MIGRATION = f"""
@@ -418,112 +344,7 @@ async def test_upgrade_can_be_reverted(
         await store.downgrade()
 
 
-# --- Time ------------------------------------------------------------------------------------------------------------
-
-
-class SkewedClock(SystemClock):
-    """A clock that is one hour fast."""
-
-    def now(self) -> Any:
-        return super().now() + timedelta(hours=1)
-
-
-async def test_timestamps_use_database_clock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    store = await stores.opened(postgres_url, clock=SkewedClock())
-    registered_at = await store.workers.register(worker())
-    claim = await taken(store, expires_in=60)
-    [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
-    assert state is RunState.RETRYING
-    assert await expire(store, 10) == []
-    await store.workers.heartbeat("worker-1")
-    [worker_row] = await store.workers.list()
-    await cancel_run(store, claim.run_id)
-    run = await store.runs.get(claim.run_id)
-    async with admin.connect() as connection:
-        now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()
-    times = [
-        registered_at,
-        worker_row.last_heartbeat_at,
-        claim.claimed_at,
-        run.inserted_at,
-        run.available_at,
-        run.canceled_at,
-    ]
-    times += [entry.at for entry in await store.runs.history(run.id)]
-    assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
-
-
-async def test_inserted_at_is_dispatch_time_not_transaction_start(store: Store) -> None:
-    async with store.engine.connect() as connection:
-        began = (await connection.execute(text("SELECT now()"))).scalar_one()
-        await asyncio.sleep(0.3)
-        [new] = await store.dispatches.insert_all([envelope(delay=1)], connection)
-        await connection.commit()
-    run = await store.runs.get(new.run_id)
-    assert run.inserted_at - began > timedelta(seconds=0.25)
-    assert run.available_at - run.inserted_at == timedelta(seconds=1)
-
-
 # --- Other transactions ----------------------------------------------------------------------------------------------
-
-
-@asynccontextmanager
-async def hold_key(admin: AsyncEngine, key: str) -> AsyncGenerator[None]:
-    """Hold the idempotency key in another open transaction, and roll it back on exit."""
-    sent = envelope(idempotency_key=key)
-    statements = PostgresDialect(SystemClock())
-    [row] = envelopes_to_rows([sent])
-    assert not isinstance(row, Exception)
-    async with admin.connect() as connection:
-        await connection.run_sync(lambda c: statements.add_runs(c, "default", [(sent, row)]))
-        yield
-        await connection.rollback()
-
-
-async def test_uncommitted_key_does_not_block_other_dispatches(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 25)
-    async with hold_key(admin, "k"):
-        keyed = asyncio.create_task(store.dispatches.insert([envelope(idempotency_key="k")]))
-        for number in range(5):  # Dispatch without a key and with other keys.
-            await accepted(store, envelope())
-            await accepted(store, envelope(idempotency_key=f"other-{number}"))
-        assert not keyed.done()
-    [result] = await keyed
-    assert isinstance(result, Accepted)
-
-
-async def test_wait_for_uncommitted_key_times_out(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
-    async with hold_key(admin, "k"):
-        [result] = await store.dispatches.insert([envelope(idempotency_key="k")])
-        assert isinstance(result, StoreUnavailable)
-    await accepted(store, envelope(idempotency_key="k"))
-
-
-async def test_locked_key_fails_only_its_own_run_in_group(
-    store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 0.3)
-    group = [envelope(idempotency_key=f"k{number}") for number in range(20)]
-    async with hold_key(admin, "k7"):
-        results = await store.dispatches.insert(group)
-    assert isinstance(results[7], StoreUnavailable)
-    assert group[7].id in str(results[7])
-    for sent, result in zip(group[:7] + group[8:], [*results[:7], *results[8:]], strict=True):
-        assert result == Accepted(run_id=sent.id, existing=False)
-
-
-async def test_uncommitted_key_is_acquired_after_rollback(store: Store, admin: AsyncEngine) -> None:
-    async with hold_key(admin, "k"):
-        sent = envelope(idempotency_key="k")
-        keyed = asyncio.create_task(store.dispatches.insert([sent]))
-        await asyncio.sleep(0.2)
-        assert not keyed.done()
-    assert await keyed == [Accepted(run_id=sent.id, existing=False)]
 
 
 async def test_callers_lock_timeout_is_unchanged(store: Store) -> None:
@@ -534,18 +355,6 @@ async def test_callers_lock_timeout_is_unchanged(store: Store) -> None:
             await store.dispatches.insert_all([envelope(idempotency_key="k", payload=2)], connection)
         assert (await connection.execute(text("SHOW lock_timeout"))).scalar_one() == "77s"
         await connection.commit()
-
-
-async def test_rolled_back_transaction_cannot_be_committed(store: Store) -> None:
-    async with store.engine.connect() as connection:
-        await connection.execution_options(isolation_level="REPEATABLE READ")
-        await connection.execute(text("SELECT count(*) FROM actorjobs_runs"))
-        await accepted(store, envelope(idempotency_key="k"))
-        with pytest.raises(TransactionRolledBack, match="Retry the transaction from the beginning"):
-            await store.dispatches.insert_all([envelope(idempotency_key="k")], connection)
-        with pytest.raises(PendingRollbackError):
-            await connection.commit()
-        await connection.rollback()
 
 
 async def test_duplicate_from_old_snapshot_supersedes_failed_run(store: Store) -> None:
@@ -563,155 +372,7 @@ async def test_duplicate_from_old_snapshot_supersedes_failed_run(store: Store) -
     assert [claim.run_id for claim in await take(store)] == [newer.run_id]
 
 
-async def test_transaction_on_another_backend_is_rejected(store: Store) -> None:
-    engine = create_engine("sqlite://")
-    with Session(engine) as session, pytest.raises(InvalidOption, match="sqlite"):
-        await store.dispatches.insert_all([envelope()], session)
-    engine.dispose()
-
-
-async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None:
-    locked, free = await accepted(store, envelope(priority=9), envelope())
-    [expiring] = await accepted(store, envelope(queue="other", expires_in=0))
-    async with admin.begin() as connection:
-        await connection.execute(
-            text("SELECT 1 FROM actorjobs_runs WHERE id IN (:locked, :expiring) FOR UPDATE"),
-            {"locked": locked, "expiring": expiring},
-        )
-        async with asyncio.timeout(60):
-            assert [claim.run_id for claim in await take(store)] == [free]
-            assert await take(store) == []
-            assert await expire(store, 10) == []
-    assert [claim.run_id for claim in await take(store)] == [locked]
-    assert await expire(store, 10) == [expiring]
-
-
-async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine) -> None:
-    run = await brought_to(store, RunState.CANCELED)
-    await asyncio.sleep(0.01)
-    async with admin.begin() as connection:
-        reopened = "UPDATE actorjobs_runs SET state = 'queued', finished_at = NULL WHERE id = :id"
-        await connection.execute(text(reopened), {"id": run.id})
-        async with asyncio.timeout(60):
-            assert (await store.retention.purge({RunState.CANCELED: 0.0}, 10)).deleted == 0
-    assert (await store.runs.get(run.id)).state is RunState.QUEUED
-
-
-async def _deadlocks(admin: AsyncEngine) -> int:
-    async with admin.connect() as connection:
-        await connection.execute(text("SELECT pg_stat_force_next_flush()"))
-        await connection.commit()
-        await asyncio.sleep(1.1)  # Other backends report up to a second late.
-        query = text("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()")
-        return int((await connection.execute(query)).scalar_one())
-
-
-async def test_concurrent_settles_never_deadlock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    """Settle the same runs in different orders, with claims and sweeps, for at least two seconds."""
-    open_stores = [await stores.opened(postgres_url) for _ in range(3)]
-    before = await _deadlocks(admin)
-    await accepted(open_stores[0], *(envelope(max_attempts=10_000) for _ in range(60)))
-    shared: list[Claim] = []
-    done = [0]
-    deadline = time.monotonic() + 2
-
-    def should_continue() -> bool:
-        return time.monotonic() < deadline or done[0] <= 10
-
-    async def settle(store: Store, random: Random) -> None:
-        while should_continue():
-            claims = random.sample(shared, min(len(shared), 30))
-            done[0] += sum(
-                state is not None
-                for state in await store.attempts.settle(
-                    [ending(claim, random.choice([Outcome.FAILED, Outcome.INTERRUPTED])) for claim in claims]
-                )
-            )
-            await asyncio.sleep(0)
-
-    async def claim(store: Store, random: Random) -> None:
-        while should_continue():
-            claims = await take(store, f"worker-{random.randrange(3)}", limit=random.choice([3, 20]))
-            random.shuffle(claims)
-            shared.extend(claims)
-            del shared[:-60]
-            if not claims:
-                await asyncio.sleep(0.005)
-
-    async def sweep(store: Store) -> None:
-        while should_continue():
-            await store.attempts.lost(10)
-            await expire(store, 10)
-            await store.retention.purge({RunState.SUCCEEDED: 0.0}, 10)
-            await store.queues.list()
-
-    work = [settle(store, Random(n)) for n, store in enumerate(open_stores * 2)]
-    work += [claim(store, Random(n)) for n, store in enumerate(open_stores)]
-    await asyncio.gather(*work, sweep(open_stores[0]))
-    assert await _deadlocks(admin) == before
-
-
-@pytest.mark.long
-async def test_concurrent_keyed_inserts_never_deadlock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    open_stores = [await stores.opened(postgres_url) for _ in range(3)]
-    before = await _deadlocks(admin)
-    random = Random(7)
-    for round in range(12):
-        groups = [
-            [envelope(idempotency_key=f"{round}-{key}") for key in random.sample(range(200), 200)] for _ in open_stores
-        ]
-        group_results = await asyncio.gather(
-            *(store.dispatches.insert(group) for store, group in zip(open_stores, groups, strict=True))
-        )
-        results = [result for group in group_results for result in group]
-        assert sum(isinstance(result, Accepted) and not result.existing for result in results) == 200
-        assert sum(isinstance(result, Accepted) for result in results) == 600
-    assert await _deadlocks(admin) == before
-
-
 # --- Lost connections ------------------------------------------------------------------------------------------------
-
-
-async def _terminate_all(admin: AsyncEngine) -> int:
-    async with admin.connect() as connection:
-        query = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()"
-        result = await connection.execute(text(f"{query} AND pid <> pg_backend_pid()"))
-        return int(result.scalar_one())
-
-
-async def test_connections_lost_in_use_are_replaced(store: Store, admin: AsyncEngine) -> None:
-    stopped = asyncio.Event()
-    outages: list[StoreUnavailable] = []
-    new: list[str] = []
-
-    async def work() -> None:
-        while not stopped.is_set():
-            sent = envelope()
-            try:
-                [result] = await store.dispatches.insert([sent])
-                await store.runs.get(sent.id)
-            except StoreUnavailable as outage:
-                outages.append(outage)
-            else:
-                assert isinstance(result, Accepted)
-                new.append(sent.id)
-
-    workers = [asyncio.create_task(work()) for _ in range(4)]
-    for _ in range(5):
-        before = len(new)
-        async for _ in polling():
-            if len(new) > before + 20:
-                break
-        assert await _terminate_all(admin) > 0
-    before = len(new)
-    async for _ in polling():
-        if len(new) > before + 20:
-            break
-    stopped.set()
-    await asyncio.gather(*workers)
-    assert outages, "the connections were in use"
-    assert len(outages) < 200
-    assert set(new) <= set(await store.runs.states(new))
 
 
 async def test_listener_reconnects_after_losing_connection(
@@ -727,35 +388,7 @@ async def test_listener_reconnects_after_losing_connection(
                 await asyncio.sleep(0.05)
                 if notified.is_set():
                     break
-            await _terminate_all(admin)
-
-
-async def _dispatch(store: Store) -> None:
-    await store.dispatches.insert([envelope()])
-
-
-async def _list(store: Store) -> None:
-    await store.runs.list(EVERYTHING, limit=5, cursor=None)
-
-
-# The oldest supported SQLAlchemy closes some connections only during garbage collection.
-@pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")
-async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEngine) -> None:
-    await accepted(store, envelope())
-    random = Random(7)
-    operations: list[Callable[[Store], Coroutine[Any, Any, object]]] = [_dispatch, take, _list]
-    for _ in range(40):
-        caller = asyncio.create_task(random.choice(operations)(store))
-        await asyncio.sleep(random.random() * 0.01)
-        caller.cancel()
-        with suppress(asyncio.CancelledError):
-            await caller
-    await accepted(store, envelope())
-    async for _ in polling():
-        async with admin.connect() as connection:
-            query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'"
-            if (await connection.execute(text(query))).scalar_one() == 0:
-                break
+            await kill_connections(admin)
 
 
 async def test_keyed_dispatch_waits_for_uncommitted_replay(store: Store, admin: AsyncEngine) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
 import actorjobs as aj
@@ -38,3 +39,12 @@ async def answered(query: Callable[[], Awaitable[T]]) -> T:
                 return await query()
             except aj.StoreUnavailable:
                 await asyncio.sleep(0.05)
+
+
+async def polling() -> AsyncIterator[None]:
+    """Yield repeatedly until the caller breaks, and fail after `TIMEOUT_SECONDS`."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        yield
+        await asyncio.sleep(0.05)
+    raise AssertionError("Timed out waiting for the condition.")
