@@ -23,6 +23,7 @@ from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
+from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.purge import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, runs
@@ -297,7 +298,8 @@ async def test_text_transaction_rejects_other_statements(store: Store) -> None:
     """They would need a second connection, outside the transaction."""
     with pytest.raises(TypeError, match="got Select"):
         await store._database.write(lambda connection: connection.execute(runs.select()), only="text")
-    assert await store._database.write(store._context.jobs.load, only="text") == {}
+    for load in (store._context.jobs.load, partial(load_overrides, namespace="default")):
+        assert await store._database.write(load, only="text") == {}
 
 
 # --- Schema ----------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select
+from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, text
 
 from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
@@ -171,13 +171,17 @@ def _close_breakers(connection: Connection, context: StoreContext, key: str) -> 
     sql.save_keys(connection, context.namespace, states, context.now(connection))
 
 
+# Claims send this statement, and their transactions accept only text.
+_SETTINGS = text("SELECT name, rule, reason FROM actorjobs_limit_settings WHERE namespace = :ns ORDER BY name")
+
+
 def load_overrides(connection: Connection, namespace: str) -> dict[str, Rule]:
     return {setting.key: setting.rule for setting in load_settings(connection, namespace)}
 
 
 def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:
-    query = select(limit_settings).where(limit_settings.c.namespace == namespace).order_by(limit_settings.c.name)
-    return [row_to_setting(row) for row in connection.execute(query).mappings()]
+    rows = connection.execute(_SETTINGS, {"ns": namespace})
+    return [row_to_setting({"name": name, "rule": rule, "reason": reason}) for name, rule, reason in rows]
 
 
 def row_to_setting(row: Row) -> LimitSetting:

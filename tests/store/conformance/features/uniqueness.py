@@ -393,3 +393,11 @@ class Uniqueness(StoreFixtures):
                 assert isinstance(result, Accepted), result
 
         await asyncio.gather(finish(), dispatch(), dispatch())
+
+    async def test_superseded_run_keeps_reason_of_cancellation_request(self, store: Store) -> None:
+        [older] = await accepted(store, unique(Unique(while_="queued")))
+        [claim] = await take(store)
+        await cancel_run(store, older, "not needed")
+        [newer] = await accepted(store, unique(Unique(while_="queued")))
+        await cancel_run(store, newer)
+        assert (await end(store, claim, Outcome.FAILED)).reason == "not needed"
