@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
@@ -112,14 +112,16 @@ class BaseDispatcher(DispatchMixin):
 
     def _find_definition(self, envelope: Envelope) -> Definition | None:
         """Find the envelope's job in `jobs`, or by its `script` in an imported module."""
-        if envelope.job not in self._definitions:
-            module, _, path = (envelope.script or "").partition(":")
-            value: Any = sys.modules.get(module)
-            for name in path.split("."):
-                value = getattr(value, name, None)
-            with suppress(InvalidOption):
-                self._definitions[envelope.job] = get_definition(value)
-        return self._definitions.get(envelope.job)
+        if envelope.job in self._definitions:
+            return self._definitions[envelope.job]
+        module, _, path = (envelope.script or "").partition(":")
+        value: Any = sys.modules.get(module)
+        for name in path.split("."):
+            value = getattr(value, name, None)
+        try:
+            return get_definition(value)
+        except InvalidOption:
+            return None
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         return self._runs[run_id].run, self._runs[run_id].attempts

@@ -19,7 +19,6 @@ from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import (
     Accepted,
-    Attempt,
     Envelope,
     Outcome,
     RunState,
@@ -120,7 +119,7 @@ class InlineDispatcher(BaseDispatcher):
             for stored in pending:
                 if stored.run.state is RunState.QUEUED:
                     async with share_test_transaction():
-                        await self._perform(stored, self._definitions[stored.run.job])
+                        await self._perform(stored)
             pending = self._runs.unblock()
         # The error of a child run must not reach its parent's handler.
         if not self._runs.is_running(inherited_fields().get("parent")):
@@ -131,9 +130,10 @@ class InlineDispatcher(BaseDispatcher):
                 self._on_error(error, job)
         return results
 
-    async def _perform(self, stored: MemoryRun, definition: Definition) -> None:
-        now = datetime.now(UTC)
-        stored.enter(RunState.RUNNING, "started", attempt=1, claimed_at=now, attempted_at=now)
+    async def _perform(self, stored: MemoryRun) -> None:
+        definition = self._find_definition(stored.envelope)
+        assert definition is not None
+        stored.start()
         envelope = stored.envelope.model_copy(update={"payload": stored.run.payload})
         backend = _Backend(stored, definition)
         journal = _Journal(partial(find_outcome, self))
@@ -223,16 +223,4 @@ def _settle(stored: MemoryRun, result: AttemptResult) -> None:
         result=decode(result.value or "null"),
         errors=() if error is None else (error,),
     )
-    attempt = Attempt(
-        run_id=run.id,
-        number=1,
-        outcome=result.outcome,
-        started_at=run.attempted_at,
-        ended_at=now,
-        worker="inline",
-        actor=None,
-        error=error,
-        trace_id=run.trace_id,
-        span_id=None,
-    )
-    stored.attempts.append(attempt)
+    stored.attempts[0] = replace(stored.attempts[0], outcome=result.outcome, ended_at=now, error=error)

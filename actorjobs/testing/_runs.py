@@ -24,6 +24,7 @@ from actorjobs._model.run import (
     Attempt,
     Envelope,
     HistoryEntry,
+    Outcome,
     Run,
     RunState,
     describe_state,
@@ -91,6 +92,23 @@ class MemoryRun:
             changes[_FINISH_FIELDS[state]] = datetime.now(UTC)
         self.update(state=state, **changes)
         self.record(event, state)
+
+    def start(self) -> None:
+        now = datetime.now(UTC)
+        self.enter(RunState.RUNNING, "started", attempt=1, claimed_at=now, attempted_at=now)
+        attempt = Attempt(
+            run_id=self.run.id,
+            number=1,
+            outcome=Outcome.RUNNING,
+            started_at=now,
+            ended_at=None,
+            worker="inline",
+            actor=None,
+            error=None,
+            trace_id=self.run.trace_id,
+            span_id=None,
+        )
+        self.attempts.append(attempt)
 
     def unblock(self, dependencies: Sequence[Run]) -> None:
         payload = encode(self.run.payload)

@@ -111,6 +111,7 @@ class Inline(TransactionTestCase):
             atomic_around_step.dispatch_sync()
 
     def test_atomic_block_in_a_step_works(self) -> None:
-        with InlineDispatcher():
+        # The first try rolls back a dispatch, which has already been performed.
+        with pytest.raises(aj.InvalidOption, match="rolling back"), InlineDispatcher():
             atomic_in_step.dispatch_sync()
         assert Order.objects.count() == 1
