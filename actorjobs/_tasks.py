@@ -9,7 +9,6 @@ import asyncio
 import logging
 import math
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,8 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from actorjobs._codec import truncate_error
+from actorjobs._compat.anyio import is_shielded
+from actorjobs._compat.asyncio import find_running_loop, get_awaited_future
 from actorjobs._model.retry import Exponential
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock
@@ -97,7 +98,7 @@ FORKED_MESSAGE = (
 
 def how_to_open() -> str:
     """Return advice on opening a runtime that suits the calling code."""
-    if asyncio._get_running_loop() is None:
+    if find_running_loop() is None:
         return "Enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask."
     return "Enter `async with runtime:` or `async with runtime.client():` first."
 
@@ -124,7 +125,7 @@ def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]
     """
     if loop not in _portal_loops:
         raise NoRuntime(FORKED_MESSAGE)
-    if asyncio._get_running_loop() is loop:
+    if find_running_loop() is loop:
         raise InvalidOption("Cannot make a blocking call on the runtime's event loop. Use `await` instead.")
 
     async def work() -> T:
@@ -465,11 +466,11 @@ class Cancellation:
         """Cancel the task now, or at its first `await` outside a shielded scope."""
         if self._is_delivered or self._is_withdrawn or self._task.done():
             return
-        if not _is_shielded(self._task):
+        if not is_shielded(self._task):
             self.force()
             return
         # The task registered its wake-up callback first, so this check runs after the task's next step.
-        awaited: asyncio.Future[Any] | None = getattr(self._task, "_fut_waiter", None)
+        awaited = get_awaited_future(self._task)
         if awaited is None:
             self._task.get_loop().call_soon(self.request)
         else:
@@ -486,15 +487,3 @@ class Cancellation:
         is_in_effect = self._is_delivered and not self._is_withdrawn
         self._is_withdrawn = True
         return is_in_effect and self._task.uncancel() <= self._earlier_requests
-
-
-def _is_shielded(task: asyncio.Task[Any]) -> bool:
-    # anyio has no public API for the scopes of another task. If its internals change,
-    # the task counts as unshielded and is canceled immediately.
-    states: Any = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
-    scope = getattr(states.get(task), "cancel_scope", None)
-    while scope is not None:
-        if scope.shield:
-            return True
-        scope = getattr(scope, "_parent_scope", None)
-    return False

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any, cast
 
-from pydantic import TypeAdapter
+from pydantic import Secret, SecretStr, TypeAdapter
 
 from actorjobs._codec.invalid_values import Path
+from actorjobs._compat.changes import warn_incompatible
+from actorjobs._compat.pydantic import is_secret_serializer
 
 _SKIPPED = frozenset({"serialization", "metadata", "config", "ref", "cls"})
 
@@ -18,8 +21,16 @@ def secret_fields(adapter: TypeAdapter[Any], *, exposed_only: bool) -> list[Path
     With `exposed_only`, skip the fields that have a custom serializer, leaving those
     that Pydantic would serialize as asterisks.
     """
+    _check_secrets_are_found()
     paths = _search(adapter.core_schema, (), exposed_only)
     return list(dict.fromkeys(paths))
+
+
+@cache
+def _check_secrets_are_found() -> None:
+    for kind in (SecretStr, Secret[int]):
+        if not list(_search(TypeAdapter[Any](kind).core_schema, (), exposed_only=True)):
+            warn_incompatible("Pydantic", "secret fields may be shown in plaintext or stored as asterisks")
 
 
 def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
@@ -32,7 +43,7 @@ def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
     if schema.get("type") == "dataclass-field":  # Model fields are named by their keys instead.
         path = (*path, schema["name"])
     serializer = _get_serializer(schema.get("serialization"))
-    if _writes_asterisks(serializer):
+    if is_secret_serializer(serializer):
         yield path
     elif serializer is None or not exposed_only:
         for key, child in schema.items():
@@ -45,13 +56,3 @@ def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
 
 def _get_serializer(serialization: Any) -> Any:
     return cast("Mapping[str, Any]", serialization).get("function") if isinstance(serialization, Mapping) else None
-
-
-def _writes_asterisks(serializer: Any) -> bool:
-    """Return `True` for Pydantic's serializer for secrets.
-
-    There is no public API for this, so the function is matched by name. A test guards
-    against changes in Pydantic.
-    """
-    is_builtin = getattr(serializer, "__module__", None) == "pydantic.types"
-    return is_builtin and "secret" in getattr(serializer, "__name__", "")

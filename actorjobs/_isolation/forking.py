@@ -6,10 +6,8 @@ import sys
 
 assert sys.platform != "win32"
 
-import atexit
 import fcntl
 import gc
-import logging
 import os
 import random
 import signal
@@ -17,11 +15,10 @@ import stat
 import threading
 import time
 import warnings
-import weakref
 from collections.abc import Collection
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final
+from typing import Final
 
 from actorjobs._isolation.process_state import flush_files
 from actorjobs._support import platform
@@ -157,20 +154,6 @@ def prepare_to_fork() -> None:
     flush_files()
     gc.collect()
     gc.freeze()
-
-
-def clear_exit_handlers() -> None:
-    """Drop the application's exit handlers so that only the parent runs them.
-
-    Otherwise, the first fork to exit could delete a temporary directory that the others
-    still use.
-    """
-    atexit._clear()  # pyright: ignore[reportPrivateUsage]
-    atexit.register(logging.shutdown)
-    finalize: Any = weakref.finalize
-    for finalizer in list(finalize._registry):
-        finalizer.atexit = False
-    finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
 
 
 def reseed_numpy() -> None:

@@ -1,17 +1,12 @@
-"""Capture the records of all loggers inside an attempt, for `keep_logs="INFO"`.
-
-A handler on the root logger cannot do this. The root's level would have to be lowered,
-which changes what the application's handlers print, and the handler would turn
-`logging.basicConfig()` into a no-op. Two methods of `logging.Logger` are wrapped
-instead. Outside an attempt that captures logs, they behave like the originals.
-"""
+"""Capture the records of all loggers inside an attempt, for `keep_logs="INFO"`."""
 
 from __future__ import annotations
 
 import logging
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache
 
+from actorjobs._compat.logging import intercept_records
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import running_handler
 from actorjobs._jobs.logs import JOB_LOGGER
@@ -22,25 +17,20 @@ is_capture_paused: ContextVar[bool] = ContextVar("actorjobs_is_capture_paused", 
 
 @cache
 def install_capture() -> None:
-    """Wrap the methods once. They stay wrapped, because other libraries wrap them too."""
-    is_enabled_for = logging.Logger.isEnabledFor
-    call_handlers = logging.Logger.callHandlers
+    """Start capturing. Outside an attempt that keeps logs, loggers behave as before."""
+    intercept_records(_is_wanted, _capture)
 
-    @wraps(is_enabled_for)
-    def is_enabled_or_captured(self: logging.Logger, level: int) -> bool:
-        return is_enabled_for(self, level) or (_find_capturing_attempt(self, level) is not None and _follows_root(self))
 
-    @wraps(call_handlers)
-    def capture_and_call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
-        attempt = _find_capturing_attempt(self, record.levelno)
-        if attempt is not None:
-            attempt.keep_record(record)
-            if record.levelno < self.getEffectiveLevel():  # The record was created only to be captured.
-                return
-        call_handlers(self, record)
+def _is_wanted(logger: logging.Logger, level: int) -> bool:
+    return _find_capturing_attempt(logger, level) is not None and _follows_root(logger)
 
-    setattr(logging.Logger, "isEnabledFor", is_enabled_or_captured)  # noqa: B010
-    setattr(logging.Logger, "callHandlers", capture_and_call_handlers)  # noqa: B010
+
+def _capture(logger: logging.Logger, record: logging.LogRecord) -> bool:
+    attempt = _find_capturing_attempt(logger, record.levelno)
+    if attempt is None:
+        return True
+    attempt.keep_record(record)
+    return record.levelno >= logger.getEffectiveLevel()  # Otherwise, it was created only to be captured.
 
 
 def _find_capturing_attempt(logger: logging.Logger, level: int) -> ContextInternals | None:

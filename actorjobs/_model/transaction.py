@@ -5,10 +5,10 @@ They are recognized by their attributes, so that no driver or ORM has to be impo
 
 from __future__ import annotations
 
-import asyncio
 from inspect import iscoroutinefunction
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs.errors import InvalidOption, describe
 
 
@@ -96,7 +96,7 @@ def resolve_transaction(value: Any) -> Transaction:
         _check_driver_connection(value, driver)
     elif _is_scoped(value):
         # Under `run_sync`, this would create a session for the loop's thread, which is never committed.
-        if asyncio._get_running_loop() and not iscoroutinefunction(value.commit) and not value.registry.has():
+        if find_running_loop() and not iscoroutinefunction(value.commit) and not value.registry.has():
             raise InvalidOption(
                 "The scoped session in tx= has no session on the event loop's thread. Get the session first, in the "
                 "thread that commits it, as in `session = db.session()`, and pass tx=session."

@@ -19,6 +19,7 @@ from typing_extensions import Unpack
 
 from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._engine.dispatch import check_envelope
 from actorjobs._imports import CLIENT_MODULES, WORKER_MODULES, preload
 from actorjobs._isolation.child_guard import forbid_runtime_in_child
@@ -894,7 +895,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if error is not None:
             raise StoreUnavailable(f"The runtime is not open yet, so the operation was not attempted: {error}")
         # `_loop_thread` is still unset while another thread is opening the runtime.
-        if self._loop_thread is None and self._open_on_demand is not None and asyncio._get_running_loop() is None:
+        if self._loop_thread is None and self._open_on_demand is not None and find_running_loop() is None:
             self._open_on_demand()
         session = self._opened or self._closing
         if session is None:

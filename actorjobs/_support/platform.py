@@ -55,6 +55,8 @@ if sys.platform == "win32":
     import msvcrt
     from ctypes.wintypes import HANDLE
 
+    from actorjobs._compat.processes import get_base_executable
+
     _ERROR_LOCK_VIOLATION: Final = 33
     _GENERIC_WRITE: Final = 0x4000_0000
     _FILE_SHARE_ALL: Final = 0x7
@@ -98,7 +100,7 @@ if sys.platform == "win32":
         """
         # The python.exe of a virtual environment is a launcher, so the interpreter would have another process ID.
         # Bypass the launcher as `multiprocessing` does.
-        executable = getattr(sys, "_base_executable", sys.executable)
+        executable = get_base_executable()
         if executable != sys.executable:
             environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
         limits = _JobLimits(flags=_JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)

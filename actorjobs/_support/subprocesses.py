@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
 
+from actorjobs._compat.processes import get_resource_tracker_pid
 from actorjobs._support import platform
 
 TERMINATE_TIMEOUT = 2.0
@@ -53,7 +52,7 @@ def _find_descendants() -> Iterator[int]:
     their parent.
     """
     parents = platform.list_session_processes()
-    parents.pop(_get_resource_tracker_pid(), 0)
+    parents.pop(get_resource_tracker_pid(), 0)  # The tracker cleans up and exits by itself.
     parents.pop(os.getpid(), 0)
     for pid in parents:
         ancestor = pid
@@ -61,12 +60,3 @@ def _find_descendants() -> Iterator[int]:
             ancestor = parents[ancestor]
         if ancestor == os.getpid() or ancestor in _terminated:
             yield pid
-
-
-def _get_resource_tracker_pid() -> int:
-    """Return the process ID of the `multiprocessing` resource tracker, or 0.
-
-    The tracker cleans up and exits by itself. There is no public API for its ID.
-    """
-    module: Any = sys.modules.get("multiprocessing.resource_tracker")
-    return getattr(getattr(module, "_resource_tracker", None), "_pid", None) or 0

@@ -14,11 +14,12 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from inspect import Parameter, Signature
 from typing import Any, cast
 
+from actorjobs._compat.fastapi import EXIT_STACK_KEY, find_request_parameters
 from actorjobs._support.annotations import get_markers
 
 try:
@@ -153,7 +154,7 @@ class Dependencies:
             self.app.dependency_overrides = self._overridden_by.dependency_overrides
             # Calling the route instead of the application keeps instrumentation from reporting an HTTP request.
             async with AsyncExitStack() as stack:
-                scope = _build_scope(self.app) | {"actorjobs.call": call, "fastapi_middleware_astack": stack}
+                scope = _build_scope(self.app) | {"actorjobs.call": call, EXIT_STACK_KEY: stack}
                 try:
                     await route.handle(scope, _receive_empty_body, _discard)
                 except RequestValidationError as error:
@@ -163,15 +164,8 @@ class Dependencies:
                         "Use a provider that reads `current_tenant()` or `current_context()` instead."
                     ) from None
 
-        vars(supply)[REQUEST_PARAMETERS] = set(_find_request_parameters(cast("Any", route).dependant))
+        vars(supply)[REQUEST_PARAMETERS] = find_request_parameters(route)
         return supply
-
-
-def _find_request_parameters(dependant: Any) -> Iterator[str]:
-    for field in (*dependant.query_params, *dependant.body_params):
-        yield from (field.name, field.alias)
-    for dependency in dependant.dependencies:
-        yield from _find_request_parameters(dependency)
 
 
 def _build_scope(app: FastAPI) -> dict[str, Any]:

@@ -9,8 +9,10 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
+from aiormq.exceptions import ChannelNotFoundEntity
 
 from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
+from actorjobs._brokers.rabbitmq.replies import is_node_down
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled_run_ids
 from tests.support.rabbitmq.nodes import Cluster, Node
@@ -109,6 +111,10 @@ async def test_classic_queue_recovers_when_its_node_restarts(cluster_bench: Benc
     await cluster_bench.wait_for_notification(worker)
     home.kill()
     await work_for(cluster_bench, seconds=10)
+    async with connect_first(parse_broker_url(cluster.nodes[1].url), name="test:classic") as connection:
+        with pytest.raises(ChannelNotFoundEntity) as raised:
+            await (await connection.channel()).queue_declare(cluster_bench.work_queue, passive=True)
+    assert is_node_down(str(raised.value)), raised.value
     await cluster.restore()
     await cluster_bench.wait_for_notification(worker)
     await cluster_bench.check_history(max_attempts=1)

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import ssl
-import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar, copy_context
-from datetime import UTC, datetime
+from contextvars import copy_context
 from random import Random
 from typing import Any, TypeVar
 
@@ -29,13 +26,11 @@ from aiormq.exceptions import (
     InvalidFrameError,
     ProbableAuthenticationError,
 )
-from pamqp import decode
-from pamqp.commands import Basic
-from pamqp.commands import Connection as ConnectionFrames
 from pamqp.exceptions import AMQPInternalError
-from pamqp.header import ContentHeader
 
+from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_channel_limit
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
+from actorjobs._compat.amqp import find_close_frame, is_own_connection
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, Cancellation, guard_cancellation, start_task
@@ -61,10 +56,6 @@ SETTLED_SECONDS = 10.0
 
 BLOCKED_MESSAGE = "RabbitMQ has blocked the connection because it is low on memory or disk space."
 
-# RabbitMQ uses the same reply codes for limits as for permanent errors, so only the text differs.
-_RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
-_CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")
-
 for _driver in ("aiormq", "aio_pika"):
     # The drivers log each lost connection several times with tracebacks. `Session` logs it once.
     logging.getLogger(_driver).addHandler(logging.NullHandler())
@@ -83,65 +74,6 @@ class BrokerConnectionRejected(BrokerUnavailable):
 
 class BrokerLimitReached(BrokerUnavailable):
     """RabbitMQ has no room for another queue or exchange. The connection stays open."""
-
-
-def is_capacity_limit(message: str) -> bool:
-    """Return `True` if an error message quotes one of RabbitMQ's capacity limits."""
-    return bool(_RESOURCE_LIMIT.search(message) or _CHANNEL_LIMIT.search(message))
-
-
-class UnreadableProperties(Basic.Properties):
-    """The empty stand-in for message properties that the driver cannot decode."""
-
-
-_is_own_connection: ContextVar[bool] = ContextVar("actorjobs_amqp", default=False)
-_unmarshal_header = ContentHeader.unmarshal
-
-
-def _unmarshal_header_leniently(self: ContentHeader, data: bytes) -> None:
-    """Decode a message's properties, without failing on this library's connections.
-
-    RabbitMQ delivers some properties that the driver cannot represent. The driver then
-    closes the connection, and the redelivered message would stall the queue forever.
-    """
-    try:
-        _unmarshal_header(self, data)
-    except Exception:
-        if not _is_own_connection.get():
-            raise
-        self.properties = UnreadableProperties()
-
-
-def _with_fallback(decoder: Callable[[bytes], T], fallback: Callable[[bytes], T]) -> Callable[[bytes], T]:
-    """Extend one of the driver's field decoders, on this library's connections only."""
-
-    def decode_field(data: bytes) -> T:
-        try:
-            return decoder(data)
-        except (ValueError, OverflowError, OSError):
-            if not _is_own_connection.get():
-                raise
-            return fallback(data)
-
-    return decode_field
-
-
-def _decode_binary_string(data: bytes) -> tuple[int, str]:
-    """Decode a routing key or an ID that is not UTF-8."""
-    return data[0] + 1, data[1 : data[0] + 1].decode(errors="backslashreplace")
-
-
-def _decode_precise_timestamp(data: bytes) -> tuple[int, datetime]:
-    """Decode a timestamp in microseconds or nanoseconds."""
-    value = int.from_bytes(data[:8])
-    while value >= 2**32:
-        value //= 1000
-    return 8, datetime.fromtimestamp(value, UTC)
-
-
-decode.METHODS["shortstr"] = _with_fallback(decode.short_str, _decode_binary_string)
-decode.METHODS["timestamp"] = decode.TABLE_MAPPING[b"T"] = _with_fallback(decode.timestamp, _decode_precise_timestamp)
-ContentHeader.unmarshal = _unmarshal_header_leniently  # type: ignore[method-assign]  # The driver has no hook.
 
 
 async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
@@ -168,7 +100,7 @@ async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SEC
         return task.result()
     if isinstance(error, ChannelRejected):
         raise error
-    raise BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(error)}") from error
+    raise _lost_connection_error(error) from error
 
 
 async def send(work: Awaitable[object]) -> None:
@@ -186,7 +118,11 @@ async def send(work: Awaitable[object]) -> None:
     except ChannelRejected:
         raise
     except Exception as error:
-        raise BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(error)}") from error
+        raise _lost_connection_error(error) from error
+
+
+def _lost_connection_error(cause: BaseException) -> BrokerUnavailable:
+    return BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(cause)}")
 
 
 def _retrieve_exception(task: asyncio.Future[Any]) -> None:
@@ -220,7 +156,7 @@ class Connection:
         driver_connection = aio_pika.Connection(make_url(host_url), client_properties=properties)
         with suppress_instrumentation():
             context = copy_context()  # The driver's reader task inherits this context.
-        context.run(_is_own_connection.set, True)
+        context.run(is_own_connection.set, True)
         opening = asyncio.create_task(driver_connection.connect(timeout=TIMEOUT_SECONDS), context=context)
         try:
             await call_driver(opening, timeout=TIMEOUT_SECONDS + 1)
@@ -349,12 +285,9 @@ async def connect_first(url: BrokerUrl, *, name: str) -> AsyncGenerator[Connecti
 def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> BrokerUnavailable:
     """Build the error for a failed connection, classified by whether retrying can help."""
     cause = error.__cause__
-    if isinstance(cause, InvalidFrameError) and "Connection.OpenOk" in str(cause):
-        # The driver has no specific error for a connection that the broker closes at this stage.
-        close = _find_close_frame(cause)
-        if close is not None and (
-            is_capacity_limit(str(close.reply_text)) or close.reply_code == AMQPInternalError.value
-        ):
+    # The driver has no specific error for a broker that refuses to open the virtual host.
+    if isinstance(cause, InvalidFrameError) and (close := find_close_frame(cause)) is not None:
+        if is_capacity_limit(str(close.reply_text)) or close.reply_code == AMQPInternalError.value:
             return BrokerUnavailable(f"{host}: {close.reply_text}")
         reason = f"Virtual host {url.vhost!r} does not exist, or user {url.user!r} cannot access it."
         return BrokerConnectionRejected(f"{host}: {reason}")
@@ -362,12 +295,6 @@ def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> Br
         return BrokerConnectionRejected(f"{host}: Authentication failed for user {url.user!r}. Check the password.")
     error_class = BrokerConnectionRejected if _is_permanent(cause) else BrokerUnavailable
     return error_class(f"{host}: {error if cause is None else _describe_error(cause)}")
-
-
-def _find_close_frame(error: BaseException) -> ConnectionFrames.Close | None:
-    """Recover RabbitMQ's reply from the traceback, because the driver's error omits it."""
-    values = (value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values())
-    return next((value for value in values if isinstance(value, ConnectionFrames.Close)), None)
 
 
 async def _abort_connect(opening: asyncio.Task[None], driver_connection: aio_pika.abc.AbstractConnection) -> None:
@@ -543,7 +470,7 @@ class Session:
 
     def ready(self) -> None:
         """Mark the session as healthy. `work` calls this once its setup is complete."""
-        if _CHANNEL_LIMIT.search(self.last_error or ""):
+        if is_channel_limit(self.last_error or ""):
             # The next channel or consumer may close this connection too.
             self._recovery = self._clock.call_later(SETTLED_SECONDS, self._clear_error)
         else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,8 +24,8 @@ from actorjobs._brokers.rabbitmq.connection import (
     Connection,
     call_driver,
     close_channel,
-    is_capacity_limit,
 )
+from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_node_down, parse_mismatch
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Resource, Topology
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -36,10 +35,6 @@ logger = logging.getLogger("actorjobs.broker")
 OnMismatch: TypeAlias = Literal["use", "error"]
 
 _REJECTIONS = (ChannelPreconditionFailed, ChannelNotFoundEntity, ChannelAccessRefused, ChannelLockedResource)
-_INEQUIVALENT = re.compile(
-    r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<expected>.*?)(?: of type '[^']+')? "
-    r"but current is (?:the value )?(?P<actual>.*?)(?: of type '[^']+')?$"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +101,7 @@ class Declarer:
         if is_capacity_limit(str(error)):
             raise BrokerLimitReached(one_line(str(error))) from error
         difference = _build_difference(resource, error)
-        if isinstance(error, ChannelLockedResource) or _is_node_down(error):
+        if isinstance(error, ChannelLockedResource) or is_node_down(str(error)):
             raise BrokerUnavailable(f"Cannot declare {resource}: {error}") from error
         if difference.kind != "differs" or self._on_mismatch == "error":
             advice = _suggest_fix(difference, resource, declare_missing=self.declare_missing)
@@ -153,7 +148,7 @@ async def exists(connection: Connection, queue: str) -> bool:
         BrokerUnavailable: The connection was lost.
     """
     error = await _try_declare(connection, BrokerQueue(queue, {}), passive=True)
-    return not isinstance(error, ChannelNotFoundEntity) or _is_node_down(error)
+    return not isinstance(error, ChannelNotFoundEntity) or is_node_down(str(error))
 
 
 async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str, BrokerDepth]:
@@ -189,11 +184,6 @@ async def _try_declare(connection: Connection, resource: Resource, *, passive: b
         return None
     finally:
         await close_channel(channel)
-
-
-def _is_node_down(error: Exception) -> bool:
-    """Return `True` if "not found" only means that the queue's node is down."""
-    return "home node" in str(error)
 
 
 async def _try_declare_all(connection: Connection, resources: Sequence[Resource], *, passive: bool) -> bool:
@@ -234,15 +224,9 @@ def _build_difference(resource: Resource, error: Exception) -> Difference:
         return Difference(resource=str(resource), kind="missing", detail=message)
     if not isinstance(error, ChannelPreconditionFailed):
         return Difference(resource=str(resource), kind="denied", detail=message)
-    match = _INEQUIVALENT.search(message)
-    argument, expected, actual = (None, None, None) if match is None else match.group("argument", "expected", "actual")
+    argument, expected, actual = parse_mismatch(message) or (None, None, None)
     return Difference(
-        resource=str(resource),
-        kind="differs",
-        argument=argument,
-        expected=expected and expected.strip("'"),
-        actual=actual and actual.strip("'"),
-        detail=message,
+        resource=str(resource), kind="differs", argument=argument, expected=expected, actual=actual, detail=message
     )
 
 

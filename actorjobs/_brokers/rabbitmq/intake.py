@@ -14,10 +14,11 @@ from pamqp.commands import Basic
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.notifier import RecordJob
 from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher, QueueNotDeclared
-from actorjobs._brokers.rabbitmq.connection import BLOCKED_MESSAGE, Connection, Session, UnreadableProperties
+from actorjobs._brokers.rabbitmq.connection import BLOCKED_MESSAGE, Connection, Session
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.notifications import BLOCKED_SECONDS, MESSAGE_TYPE
 from actorjobs._codec import clip
+from actorjobs._compat.amqp import UnreadableProperties
 from actorjobs._model.run import new_id
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import one_line

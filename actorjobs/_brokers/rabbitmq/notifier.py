@@ -21,7 +21,6 @@ from actorjobs._brokers.rabbitmq.connection import (
     Session,
     Work,
     connect_first,
-    is_capacity_limit,
 )
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists, fetch_depths
@@ -29,6 +28,7 @@ from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.policies import FULL, PolicyMonitor
+from actorjobs._brokers.rabbitmq.replies import is_capacity_limit
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.claims import NextAttempt

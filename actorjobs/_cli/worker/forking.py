@@ -19,7 +19,8 @@ from typing import Final
 from anyio import CapacityLimiter
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, OVER_MEMORY, run_on_uvloop
-from actorjobs._isolation.forking import clear_exit_handlers, reseed_numpy
+from actorjobs._compat.processes import clear_exit_handlers
+from actorjobs._isolation.forking import reseed_numpy
 from actorjobs._runtime.broker import open_notifier
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock

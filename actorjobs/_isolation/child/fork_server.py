@@ -15,18 +15,17 @@ import sys
 
 assert sys.platform != "win32"
 
-import atexit
 import os
 import select
 import signal
 import socket
 import struct
-import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NoReturn, cast
+from typing import Final, NoReturn
 
+from actorjobs._compat.processes import clear_exit_handlers, run_exit_handlers
 from actorjobs._isolation import child_guard, forking, lifeline
 from actorjobs._isolation.child import main as child
 from actorjobs._isolation.child.pipe import Pipe
@@ -64,7 +63,7 @@ def main_after_fork(fd: int, lifeline_fd: int) -> NoReturn:
     """Serve in a fork of the worker, which has already imported the application."""
 
     def serve() -> None:
-        forking.clear_exit_handlers()
+        clear_exit_handlers()
         os.setsid()
         lifeline.attach(lifeline_fd)
         with open(os.devnull, "rb") as null:  # Standard input may be the supervisor's pipe.
@@ -136,7 +135,7 @@ class _Server:
 
     def _run_child(self, fd: int, lifeline_fd: int, status_fd: int) -> None:
         """Reset a new fork to match a spawned child, and then perform runs."""
-        forking.clear_exit_handlers()
+        clear_exit_handlers()
         os.setsid()
         lifeline.attach(lifeline_fd)
         signal.set_wakeup_fd(-1)
@@ -167,8 +166,7 @@ def _run_and_exit(target: Callable[[], None]) -> NoReturn:
             pass
         except BaseException:
             traceback.print_exc()
-        cast("Any", threading)._shutdown()  # Join non-daemon threads, as `multiprocessing` does.
-        atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]
+        run_exit_handlers()
         flush_files()
     finally:
         os._exit(status)

@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
+from actorjobs._compat.asyncio import get_loop_descriptors
 from actorjobs._isolation import request_handler
 from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
 from actorjobs._jobs.dispatch.batch import Batch, BatchClient, Callbacks, MatchPrior
@@ -132,7 +133,7 @@ class Pipe:
         """Deliver messages to the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._descriptors = self._pipe_descriptors | {
-            fd: platform.identify_descriptor(fd) for fd in _get_loop_descriptors(self._loop)
+            fd: platform.identify_descriptor(fd) for fd in get_loop_descriptors(self._loop)
         }
 
     def detach(self) -> None:
@@ -187,15 +188,6 @@ class Requests:
 
     async def request(self, method: str, **params: Any) -> Any:
         return await asyncio.wrap_future(self.send(method, **params))
-
-
-def _get_loop_descriptors(loop: asyncio.AbstractEventLoop) -> list[int]:
-    """Return the event loop's internal file descriptors, which no public API exposes.
-
-    A loop that loses these descriptors hangs without raising an error.
-    """
-    resources: list[Any] = [getattr(loop, name, None) for name in ("_selector", "_ssock", "_csock")]
-    return [resource.fileno() for resource in resources if hasattr(resource, "fileno")]
 
 
 class PipeBackend:

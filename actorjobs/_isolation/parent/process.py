@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from actorjobs._compat.processes import get_interpreter_flags
 from actorjobs._isolation import messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
 from actorjobs._isolation.logs import replay_record
@@ -81,7 +81,7 @@ async def spawn(module: str, arguments: tuple[int, ...], *, pass_fds: Sequence[i
     code = _BOOTSTRAP_CODE.format(module=module, arguments=arguments)
     # Pass this process's `sys.path`, so that the child imports the same library and its
     # working directory does not shadow any module.
-    command = [*_get_interpreter_flags(), "-c", code, *map(str, sys.path)]
+    command = [*get_interpreter_flags(), "-c", code, *map(str, sys.path)]
     return await platform.SpawnedProcess.start(command, pass_fds=pass_fds)
 
 
@@ -362,15 +362,6 @@ def describe_status(status: int | None) -> str:
     except ValueError:
         return f"was killed by signal {-status}"
     return f"was killed by {number.name}{_HINTS.get(number.name, '')}"
-
-
-def _get_interpreter_flags() -> list[str]:
-    """Return the interpreter options that `multiprocessing` would pass to a child.
-
-    There is no public API for them.
-    """
-    get_flags: Callable[[], list[str]] | None = getattr(subprocess, "_args_from_interpreter_flags", None)
-    return [] if get_flags is None else get_flags()
 
 
 def start_error(message: Message) -> ProcessDied:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from inspect import iscoroutine
-from types import MethodType
 from typing import Any, NamedTuple, NoReturn
 
+from actorjobs._compat.asyncio import is_in_timeout
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.gate import Gate
@@ -179,7 +178,7 @@ class Scheduler:
 
     def _on_blocked(self, blockers: list[Blocker]) -> None:
         stays = not self.is_draining and any(map(self._is_imminent, blockers))
-        if not (stays or self.is_draining or self.groups) and any(map(_is_in_timeout, self.awaitables.values())):
+        if not (stays or self.is_draining or self.groups) and any(map(is_in_timeout, self.awaitables.values())):
             message = f"A timeout around {blockers[0].name!r} would start over when the run resumes. {TIMEOUT_ADVICE}"
             self._gate.fail(NotDurable(message))
             self.wake_all()
@@ -230,17 +229,6 @@ class Scheduler:
         for pending in (self._poll_timer, self._settle_timer, *self._polls):
             if pending is not None:
                 pending.cancel()
-
-
-def _is_in_timeout(work: object) -> bool:
-    """Return `True` if a suspended coroutine is inside an `asyncio.timeout` block."""
-    while iscoroutine(work):
-        for referent in gc.get_referents(work):  # asyncio cannot list a task's timeouts.
-            limit = referent.__self__ if type(referent) is MethodType else referent
-            if type(limit) is asyncio.Timeout and limit.when() is not None and "[active]" in repr(limit):
-                return True
-        work = work.cr_await
-    return False
 
 
 class BranchOutcome(NamedTuple):

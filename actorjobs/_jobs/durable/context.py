@@ -34,7 +34,7 @@ from actorjobs._jobs.durable.branches import Branch, BranchOutcome, Fork, discar
 from actorjobs._jobs.durable.journal import AwaitGuard, Journal, JournalOptions
 from actorjobs._jobs.durable.position import Placeholder
 from actorjobs._jobs.durable.steps import Step, StepTry, on_loop, run_step, run_step_sync
-from actorjobs._jobs.durable.values import is_async, return_codec, type_codec
+from actorjobs._jobs.durable.values import is_async, message_codec, return_codec
 from actorjobs._jobs.durable.waits import MessageSource, Received
 from actorjobs._jobs.options.spec import Options, check_options, check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind
@@ -738,7 +738,7 @@ class DurableContext(JobContext[C]):
             )
         if kind is None:
             kind = declared[name].annotation if declared else Any
-        return MessageSource(name, type_codec(kind), is_declared=bool(declared))
+        return MessageSource(name, message_codec(kind), is_declared=bool(declared))
 
     # Branches
 

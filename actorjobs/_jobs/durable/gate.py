@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
@@ -71,7 +72,7 @@ class Gate:
         if self.fault is not None and is_visible and not self._has_raised:
             self._has_raised = True
             raise self.fault from None
-        if asyncio._get_running_loop() is None:
+        if find_running_loop() is None:
             raise AttemptCanceled(self.ctx.cancel_reason or CancelReason.SUSPENDED)
         raise asyncio.CancelledError
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 import anyio
 
 from actorjobs import _codec as codec
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._jobs.context import ContextInternals, checkpoint_codec
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import Expiry
@@ -285,7 +286,7 @@ class StepTry:
         except GeneratorExit:
             raise
         except BaseException as error:
-            task = asyncio.current_task() if asyncio._get_running_loop() else None
+            task = asyncio.current_task() if find_running_loop() else None
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 raise
             self.outcome = BranchOutcome(error=error)

@@ -28,7 +28,7 @@ def message_codec(kind: Any) -> codec.TypeCodec:
 
 @lru_cache(1000)
 def type_codec(annotation: Any) -> codec.TypeCodec:
-    """Return the codec for step results and messages of this type."""
+    """Return the codec for step results of this type."""
     return result_codec(annotation, allow_untyped=False)
 
 

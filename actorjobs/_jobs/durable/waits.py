@@ -199,7 +199,7 @@ def _decode_message(source: MessageSource, text: str) -> Any:
     try:
         value = source.kind.decode(text)
     except ResultInvalid as error:
-        raise _Mismatch(str(error).replace("result", "message", 1)) from None
+        raise _Mismatch(str(error)) from None
     if not source.is_declared and (ambiguity := find_ambiguity(codec.decode(text), value, source.kind.annotation)):
         raise _Mismatch(
             f"The message is ambiguous: {ambiguity}. Wait for its exact class, give the members of the union a "

@@ -19,6 +19,7 @@ from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from actorjobs._compat.databases import get_transport
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
 from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
@@ -399,7 +400,7 @@ def set_tcp_timeouts(driver_connection: Any, overrides: Mapping[str, int] | None
     longer timeout and delay the statements queued behind it. `overrides` maps the names
     of socket options to other values.
     """
-    sock = driver_connection._transport.get_extra_info("socket")
+    sock = get_transport(driver_connection).get_extra_info("socket")
     if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     options = {**_SOCKET_OPTIONS, **(overrides or {})}

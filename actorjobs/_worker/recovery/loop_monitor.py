@@ -14,6 +14,8 @@ from contextvars import Context
 from types import FrameType
 from typing import Any
 
+from actorjobs._compat.asyncio import find_callback_context
+
 logger = logging.getLogger("actorjobs.worker")
 
 TICK_SECONDS = 0.25
@@ -92,15 +94,10 @@ class LoopMonitor:
 def _inspect_loop(loop: asyncio.AbstractEventLoop, frame: FrameType | None) -> tuple[Context | None, str | None]:
     """Return the context and name of the task running on another thread's loop.
 
-    The context is read from the frame of `Handle._run`. A loop written in C has no such
-    frame, so its current task is used instead.
+    A loop written in C has no frame for its callback, so its current task is used instead.
     """
-    while frame is not None:
-        if frame.f_code.co_name == "_run":
-            handle = frame.f_locals.get("self")
-            if isinstance(handle, asyncio.Handle):
-                return getattr(handle, "_context", None), None
-        frame = frame.f_back
+    if (context := find_callback_context(frame)) is not None:
+        return context, None
     with suppress(Exception):
         task: Any = asyncio.current_task(loop)
         # `Task.get_context` was added in Python 3.12.

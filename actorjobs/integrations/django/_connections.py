@@ -11,11 +11,19 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
-from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, async_to_sync, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.core import mail
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.signals import connection_created
 
+from actorjobs._compat.asyncio import find_running_loop
+from actorjobs._compat.django import (
+    check_sync_caller,
+    has_sync_caller,
+    is_in_thread_sensitive_context,
+    is_test_case_block,
+    pop_executor,
+)
 from actorjobs._jobs.context import running_context
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs.errors import Cancel, InvalidOption
@@ -40,7 +48,7 @@ class _SyncConnections(threading.local):
         self.opened = weakref.WeakSet[Any]()
 
     def add(self, connection: Any, **_: object) -> None:
-        if asyncio._get_running_loop() is None:
+        if find_running_loop() is None:
             self.opened.add(connection)
 
     def list_atomic_blocks(self) -> list[object]:
@@ -82,7 +90,7 @@ class ScopedConnections(ThreadSensitiveContext):
     async def __aexit__(self, *error: object) -> None:
         # Without a thread, there is nothing to close. In an async Django test, queries run in the
         # test's thread, whose transaction must stay open.
-        thread = SyncToAsync.context_to_thread_executor.pop(self, None)
+        thread = pop_executor(self)
         await super().__aexit__(*error)  # type: ignore[no-untyped-call]  # pyright: ignore[reportUnknownMemberType]
         if thread is None:
             return
@@ -111,7 +119,7 @@ def fresh_connections() -> Generator[None]:
 
 def is_in_request_or_run() -> bool:
     """Return `True` in an ASGI request or a run, which shares its event loop with others."""
-    return SyncToAsync.thread_sensitive_context.get(None) is not None
+    return is_in_thread_sensitive_context()
 
 
 class DjangoBridge:
@@ -143,14 +151,14 @@ class DjangoBridge:
             connections[database()].on_commit(on_commit)
 
     def has_sync_caller(self) -> bool:
-        # asgiref has no public API for this. A `sync_to_async` call would tell, but at the cost of a thread per run.
-        return getattr(AsyncToSync.executors, "current", None) is not None
+        return has_sync_caller()
 
     def call_async(self, make: Callable[[], Awaitable[T]]) -> T:
         async def work() -> T:
+            check_sync_caller()
             return await make()
 
-        if asyncio._get_running_loop() is not None:
+        if find_running_loop() is not None:
             raise InvalidOption("Cannot make a blocking call on an event loop. Use `await` instead.")
         return copy_context().run(async_to_sync(work))
 
@@ -173,7 +181,7 @@ def _has_manual_transaction(connection: Any) -> bool:
 
 def _has_own_block(blocks: Iterable[object]) -> bool:
     """Return `True` if an `atomic()` block belongs to the application and not to a `TestCase`."""
-    return any(not getattr(block, "_from_testcase", False) for block in blocks)
+    return not all(map(is_test_case_block, blocks))
 
 
 def _list_database_names() -> list[object]:

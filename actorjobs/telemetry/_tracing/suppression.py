@@ -14,12 +14,10 @@ from typing import Any, Final
 from opentelemetry import context
 from opentelemetry.context import Context
 
+from actorjobs._compat.opentelemetry import LEGACY_SUPPRESSION_KEY, get_suppression_key
 from actorjobs.telemetry._tracing.agents import find_ddtrace, find_sentry
 
-# Instrumentations read one of these keys, depending on their release. The API has no
-# public name for the first.
-_LEGACY_KEY: Final = "suppress_instrumentation"
-_KEY: Final[str] = getattr(context, "_SUPPRESS_INSTRUMENTATION_KEY", _LEGACY_KEY)
+_KEY: Final = get_suppression_key()
 
 _SENTRY_ERROR_INTEGRATIONS: Final = frozenset({"dedupe", "logging", "loguru"})
 _DATADOG_USER_REJECT: Final = -1
@@ -51,7 +49,8 @@ def _suppress_all(suppress: bool) -> Generator[None]:
 
 @contextmanager
 def _suppress_opentelemetry(suppress: bool) -> Generator[None]:
-    token = context.attach(Context({**context.get_current(), _KEY: suppress, _LEGACY_KEY: suppress}))
+    # Instrumentations read one key or the other, depending on their release.
+    token = context.attach(Context({**context.get_current(), _KEY: suppress, LEGACY_SUPPRESSION_KEY: suppress}))
     try:
         yield
     finally:

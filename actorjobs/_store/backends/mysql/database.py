@@ -19,6 +19,7 @@ from sqlalchemy.dialects.mysql.asyncmy import MySQLDialect_asyncmy
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityError
 
+from actorjobs._compat.databases import MySQLStartupMixin, get_transport
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
@@ -57,7 +58,7 @@ timeout covers all idle connections rather than only idle transactions.
 """
 
 
-class _StoreDialect(MySQLDialect_asyncmy):
+class _StoreDialect(MySQLStartupMixin, MySQLDialect_asyncmy):
     """SQLAlchemy's dialect without the round trips that the store does not need."""
 
     supports_statement_cache = True
@@ -67,9 +68,6 @@ class _StoreDialect(MySQLDialect_asyncmy):
 
     def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
         return "READ COMMITTED"
-
-    def _get_default_schema_name(self, connection: Connection) -> Any:
-        return connection.engine.url.database
 
     # These two are equivalent to `skip_autocommit_rollback`, which requires SQLAlchemy 2.0.43.
     def do_commit(self, dbapi_connection: Any) -> None:
@@ -122,7 +120,7 @@ class MysqlDatabase(PooledDatabase):
         return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _DATA_ERROR_CODES
 
     def _is_closed(self, driver_connection: Any) -> bool:
-        transport = driver_connection._transport
+        transport = get_transport(driver_connection)
         return not driver_connection.connected or transport is None or transport.is_closing()
 
     async def write(

@@ -28,6 +28,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from actorjobs._compat.databases import PostgresStartupMixin
 from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_connection_query, notify_parameters
 from actorjobs._store.backends.postgres.errors import ERRORS
@@ -221,27 +222,13 @@ async def _configure_session(connection: Any) -> bool:
     return status == "SELECT 1"
 
 
-class _StoreDialect(PGDialect_asyncpg):
-    """SQLAlchemy's dialect without its startup queries, which take ten round trips.
-
-    The server reports the values that the store needs when a session starts.
-    """
+class _StoreDialect(PostgresStartupMixin, PGDialect_asyncpg):
+    """SQLAlchemy's dialect without its startup queries, which take ten round trips."""
 
     supports_statement_cache = True
 
     def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
         return "READ COMMITTED"
-
-    def _get_default_schema_name(self, connection: Any) -> Any:
-        return None  # Tables are found through the search path.
-
-    def _get_server_version_info(self, connection: Any) -> Any:
-        version = connection.connection.driver_connection.get_server_version()
-        return version.major, version.micro
-
-    def _set_backslash_escapes(self, connection: Any) -> None:
-        settings = connection.connection.driver_connection.get_settings()
-        self._backslash_escapes = getattr(settings, "standard_conforming_strings", "on") == "off"
 
 
 registry.register("postgresql.actorjobs", __name__, _StoreDialect.__name__)

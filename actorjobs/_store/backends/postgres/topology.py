@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, text
 from sqlalchemy.util import await_only
 
+from actorjobs._compat.databases import get_transport
 from actorjobs._store.sql.diagnostics import (
     ASYNCHRONOUS_LOSS,
     NO_LOSS,
@@ -52,7 +53,7 @@ def check_topology(connection: Any, connect: Callable[[], Any]) -> None:
     Raises:
         InvalidOption: The server is not PostgreSQL, or a proxy sends reads to a standby.
     """
-    address: Any = connection.driver_connection._transport.get_extra_info("sockname")
+    address: Any = get_transport(connection.driver_connection).get_extra_info("sockname")
     is_proxied = "true" if isinstance(address, str | bytes) else f"inet_client_port() IS DISTINCT FROM {address[1]}"
     suspicions = [*_UNSUPPORTED.values(), _READS_STANDBY, f"({is_proxied} AND {_HAS_STANDBY})"]
     server_error = import_module("asyncpg").PostgresError

@@ -8,6 +8,7 @@ from typing import Any
 
 from celery.schedules import crontab, maybe_schedule, schedule
 
+from actorjobs._compat.celery import get_cron_field
 from actorjobs._model.cron import Cron
 from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
@@ -78,7 +79,7 @@ def _timing(when: Any, tz: str, note: Note) -> list[str] | None:
 
 def _cron(when: Any, tz: str, note: Note) -> list[str] | None:
     fields = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
-    written = {name: str(getattr(when, f"_orig_{name}")).replace(" ", "") for name in fields}
+    written = {name: get_cron_field(when, name).replace(" ", "") for name in fields}
     if not (written["day_of_month"].startswith("*") or written["day_of_week"].startswith("*")):
         note(
             Kind.OMITTED,

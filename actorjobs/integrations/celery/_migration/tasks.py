@@ -108,7 +108,7 @@ def _name(task: Any) -> str:
 
 def _get_run_method(task: Any) -> Any:
     """Return the task's `run` method without Celery's `autoretry_for` wrapper."""
-    return getattr(task, "_orig_run", task.run)
+    return getattr(task.run, "__wrapped__", task.run) if getattr(task, "autoretry_for", ()) else task.run
 
 
 def get_task_function(task: Any) -> Any:

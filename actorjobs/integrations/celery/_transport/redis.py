@@ -16,6 +16,8 @@ from uuid import uuid4
 
 from kombu.utils.json import dumps, loads
 
+from actorjobs._compat.celery import deliver, get_list_name
+
 logger = logging.getLogger("actorjobs.broker")
 
 PUBLISHED_AS: Final = "actorjobs_published_as"
@@ -58,12 +60,12 @@ def receive(channels: Mapping[str, Any], seconds: float, owner: str) -> None:
 
 
 def _receive(name: str, channel: Any, owner: str, *, seconds: float = 0.0) -> int:
-    lists = [channel._q_for_pri(name, step) for step in channel.priority_steps]
+    lists = [get_list_name(channel, name, step) for step in channel.priority_steps]
     prefix: str = channel.global_keyprefix or ""
     keys = [prefix + key for key in (channel.unacked_key, channel.unacked_index_key, *lists)]
     with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
         if seconds:
-            source = prefix + channel._q_for_pri(name, 0)
+            source = prefix + get_list_name(channel, name, 0)
             pipe.blmove(source, source, seconds, "RIGHT", "RIGHT")
         limit = channel.qos.can_consume_max_estimate()
         pipe.eval(_TAKE, len(keys), *keys, limit, owner + uuid4().hex, time.time(), dumps(name))
@@ -74,7 +76,7 @@ def _receive(name: str, channel: Any, owner: str, *, seconds: float = 0.0) -> in
                 properties = message["properties"]
                 properties.setdefault(PUBLISHED_AS, properties.get("delivery_tag"))
                 properties["delivery_tag"] = tag.decode()
-                channel.connection._deliver(message, name)
+                deliver(channel, name, message)
             except (ValueError, LookupError, TypeError):
                 client.lpush(name + UNREADABLE, text)
                 channel.qos.ack(tag.decode())

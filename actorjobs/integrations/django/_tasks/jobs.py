@@ -17,6 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from actorjobs._compat.django import set_return_value
 from actorjobs._jobs.context import current_context
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.declare.function import job
@@ -190,7 +191,7 @@ def _is_terminal(error: BaseException, task: Task[..., Any]) -> bool:
 
 def _finish(result: TaskResult[..., Any], status: TaskResultStatus, value: Any = None) -> None:
     finished = replace(result, status=status, finished_at=timezone.now())
-    object.__setattr__(finished, "_return_value", value)  # Django's built-in backends do the same.
+    set_return_value(finished, value)
     task_finished.send(type(result.task.get_backend()), task_result=finished)
 
 

@@ -1,0 +1,44 @@
+"""The internals of Django and asgiref."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext
+
+from actorjobs._compat.changes import warn_incompatible
+
+
+def is_test_case_block(atomic: Any) -> bool:
+    """Return `True` if a `TestCase` has opened an `atomic()` block, which looks like any other."""
+    return bool(atomic._from_testcase)
+
+
+def set_return_value(result: object, value: object) -> None:
+    """Set a `TaskResult`'s value as Django's backends do, because the constructor cannot."""
+    object.__setattr__(result, "_return_value", value)  # The class has slots, so an unknown name fails.
+
+
+def pop_executor(context: ThreadSensitiveContext) -> ThreadPoolExecutor | None:
+    """Take over a context's thread, if it has one. `sync_to_async` would start one."""
+    return SyncToAsync.context_to_thread_executor.pop(context, None)
+
+
+def is_in_thread_sensitive_context() -> bool:
+    """Return `True` in a `ThreadSensitiveContext`, for which asgiref has no public check."""
+    return SyncToAsync.thread_sensitive_context.get(None) is not None
+
+
+def has_sync_caller() -> bool:
+    """Return `True` under `async_to_sync`.
+
+    A `sync_to_async` call would tell too, but at the cost of a thread per run.
+    """
+    return getattr(AsyncToSync.executors, "current", None) is not None
+
+
+def check_sync_caller() -> None:
+    """Warn if `has_sync_caller` no longer works. Call this under `async_to_sync`."""
+    if not has_sync_caller():
+        warn_incompatible("asgiref", "a dispatch under `async_to_sync` may not join the caller's transaction")
