@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import gc
 import logging
+import textwrap
 from collections import UserDict
-from collections.abc import Generator
-from contextlib import contextmanager
 from functools import cache
 from pkgutil import resolve_name
 from typing import Annotated, Any
@@ -14,26 +13,30 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-COMMANDS = {
-    "dispatch": ("manage.dispatch:dispatch", "Dispatch a run of a job, or one run per line of a file."),
-    "check": ("deploy.check:check", "Check that the application is compatible with its settings and its store."),
-    "doctor": ("deploy.doctor:doctor", "Check the settings, store, workers and queues. Exits with status 1 on errors."),
+EVERYDAY_COMMANDS = {
+    "worker": ("worker.command:worker", "Start a worker that performs runs until SIGTERM or SIGINT."),
     "dashboard": ("deploy.dashboard:dashboard", "Serve the web dashboard and the admin API."),
-    "demo": ("demo.options:demo", "Run a demo that sends emails and webhooks for 2,000 signups to flaky servers."),
-    "worker": ("worker.command:worker", "Start a worker that performs runs until it receives SIGTERM or SIGINT."),
     "runs": ("manage.runs:app", "List, show and change runs."),
+    "queues": ("manage.queues:app", "List, pause, resume, scale and purge queues."),
+    "dispatch": ("manage.dispatch:dispatch", "Dispatch a run of a job, or one run per line of a file."),
+    "errors": ("manage.errors:app", "List errors by cause and replay their dead letters."),
+    "schedules": ("manage.schedules:app", "List, run, pause, resume and delete schedules."),
+    "doctor": ("deploy.doctor:doctor", "Check the settings, store, workers and queues."),
+    "db": ("deploy.db:app", "Upgrade and check the database schema."),
+    "demo": ("demo.options:demo", "Run a demo that sends emails and webhooks to flaky servers."),
+}
+"""The subcommands that `--help` describes. It only names the others, to fit on one screen."""
+
+COMMANDS = EVERYDAY_COMMANDS | {
+    "check": ("deploy.check:check", "Check that the application is compatible with its settings and its store."),
     "jobs": ("deploy.jobs:app", "List the jobs of the application."),
     "workers": ("deploy.workers:app", "List the workers."),
     "batches": ("manage.batches:app", "List, show, seal, cancel and retry batches."),
-    "queues": ("manage.queues:app", "List, pause, resume, scale and purge queues."),
     "limits": ("manage.limits:app", "List and change limits."),
     "tenants": ("manage.tenants:app", "Pause, limit, cancel, export and purge the runs of one tenant."),
     "privacy": ("manage.privacy:app", "Find, export and erase a data subject's personal data (GDPR)."),
-    "schedules": ("manage.schedules:app", "List, run, pause, resume and delete schedules."),
-    "errors": ("manage.errors:app", "List errors by cause and replay their dead letters."),
     "keys": ("manage.keys:app", "Generate and rotate the keys that encrypt payloads, results and errors."),
     "audit": ("manage.audit:app", "List, export and purge the audit log."),
-    "db": ("deploy.db:app", "Upgrade and check the database schema."),
     "topology": (
         "deploy.topology:app",
         "Manage the exchanges, queues and bindings on the RabbitMQ broker at ACTORJOBS_BROKER_URL.",
@@ -83,22 +86,22 @@ class _RootGroup(TyperGroup):
         return name, command, remaining
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with self._use_summaries():
-            _hide_flag_types(self, ctx)
-            super().format_help(ctx, formatter)
+        others = ", ".join(sorted(COMMANDS.keys() - EVERYDAY_COMMANDS))
+        # Like Typer's own help, this is printed directly. A bare `actorjobs` discards the formatter's text.
+        typer.echo(f"Usage: {ctx.command_path} [OPTIONS] COMMAND [ARGS]...\n\n{self.help}\n\nCommands:")
+        for name, (_, summary) in EVERYDAY_COMMANDS.items():
+            typer.echo(f"  {name:<11}{summary}")
+        typer.echo(f"\nMore commands:\n{textwrap.indent(textwrap.fill(others, 76), '  ')}\n")
+        typer.echo(f"Options: {', '.join(option.opts[0] for option in self.get_params(ctx))}")
+        typer.echo(f"Run `{ctx.command_path} COMMAND --help` for details.")
         _freeze_imports(ctx)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
-        with self._use_summaries():
-            return super().shell_complete(ctx, incomplete)
-
-    @contextmanager
-    def _use_summaries(self) -> Generator[None]:
-        """Replace the subcommands with placeholders, to list them without imports."""
+        # Placeholders list the subcommands without importing them.
         commands = self.commands
         self.commands = {name: TyperCommand(name, help=summary) for name, (_, summary) in COMMANDS.items()}
         try:
-            yield
+            return super().shell_complete(ctx, incomplete)
         finally:
             self.commands = commands
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 
 import pytest
 from rich.console import Console
 
+from actorjobs._cli.app import COMMANDS
 from actorjobs._cli.output import print_table
 from tests.cli.conftest import Cli, Shell
 
@@ -73,3 +75,19 @@ def test_help_shows_no_type_for_flags(cli: Cli, command: list[str]) -> None:
     output = cli(*command, "--help")[1]
     assert "--help" in output
     assert "bool" not in output
+
+
+@pytest.mark.parametrize("arguments", [["--help"], []])
+def test_help_names_every_command_on_one_screen(cli: Cli, arguments: list[str]) -> None:
+    output = cli(*arguments)[1]
+    lines = output.splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert lines[lines.index("Commands:") + 1].startswith("  worker ")
+    assert COMMANDS.keys() <= set(re.findall(r"(?:^ |,) (\w+)", output, re.MULTILINE))
+
+
+def test_shell_completes_every_command(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"_ACTORJOBS_COMPLETE": "complete_bash", "COMP_WORDS": "actorjobs", "COMP_CWORD": "1"}.items():
+        monkeypatch.setenv(name, value)
+    assert cli()[1].split() == list(COMMANDS)

@@ -20,7 +20,7 @@ def demo(
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also show rejected input, logs, and attempts.")] = False,
 ) -> None:
-    """Run a demo that sends emails and webhooks for 2,000 signups to flaky servers."""
+    """Run a demo that sends emails and webhooks to flaky servers."""
     try:
         from actorjobs._cli.demo.command import run_demo
     except ModuleNotFoundError as error:

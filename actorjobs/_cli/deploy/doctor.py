@@ -27,7 +27,10 @@ def doctor(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Check the settings, store, workers and queues. Exits with status 1 on errors."""
+    """Check the settings, store, workers and queues.
+
+    Exits with status 1 on errors.
+    """
     runtime = load_app_if_any(app_name)
     settings = Finding(check="settings", level="ok", message=f"namespace {runtime.settings.namespace}")
     with acting_as(system_user(), via="cli"):

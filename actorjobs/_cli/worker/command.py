@@ -60,7 +60,7 @@ def worker(
         ),
     ] = None,
 ) -> None:
-    """Start a worker that performs runs until it receives SIGTERM or SIGINT."""
+    """Start a worker that performs runs until SIGTERM or SIGINT."""
     if log_attempts is None and (reload or sys.stderr.isatty()) and log_level.lower() == "info":
         log_attempts = True
     _configure_logs(log_level, log_format)
