@@ -10,6 +10,10 @@ from actorjobs._admin.batches import Batches
 from actorjobs._admin.error_groups import Errors
 from actorjobs._admin.limits import Limits
 from actorjobs._admin.messages import RunSync
+from actorjobs._admin.operators.bulk_operations import Operations
+from actorjobs._admin.operators.dispatch import AuditedDispatcher
+from actorjobs._admin.operators.reports import Reports
+from actorjobs._admin.operators.tenants import Tenants
 from actorjobs._admin.privacy import Privacy
 from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
@@ -23,7 +27,7 @@ from actorjobs._worker.dependencies import DependencyResolver
 
 
 class AdminApi:
-    """The objects behind `runtime.runs`, `runtime.queues`, and similar attributes."""
+    """The objects behind `runtime.runs`, `runtime.queues`, and similar attributes, and the operators' tools."""
 
     def __init__(
         self,
@@ -62,3 +66,7 @@ class AdminApi:
             resolver=resolver,
             results=results,
         )
+        self.dispatcher = AuditedDispatcher(services, audit, self.runs)
+        self.operations = Operations(services, audit)
+        self.reports = Reports(services)
+        self.tenants = Tenants(services, audit, self.runs, self.schedules)

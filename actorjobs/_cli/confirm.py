@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import typer
 
-from actorjobs._admin.bulk import BulkResult
-from actorjobs._cli.connection import with_client, with_run
+from actorjobs._admin.bulk import BulkResult, OnProgress
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs._cli.selection import Selection
 from actorjobs._model.run import Run, RunState, describe_state
-from actorjobs._runtime.redaction import redact_runs
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 
 ChangeOne = Callable[..., Awaitable[Run | None]]
@@ -22,37 +23,30 @@ ChangeMany = Callable[..., Awaitable[BulkResult]]
 """A bulk action, such as `Runs.cancel_many`."""
 
 
-def change(
+async def change(
+    runtime: Runtime,
     action: str,
     selection: Selection,
     change_one: ChangeOne,
     change_many: ChangeMany,
-    app_name: str | None,
     as_json: bool,
     **options: Any,
 ) -> None:
     """Apply an action to the selected runs, and exit with status 1 if any fail."""
-    if selection.run_id is not None:
-
-        async def work(runtime: Runtime, run_id: str) -> tuple[str, Sequence[Run], bool]:
-            run = await change_one(runtime.runs, run_id, **options)
-            compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
-            return run_id, [] if run is None else await redact_runs(runtime, [run]), compensates
-
-        run_id, changed, compensates = with_run(app_name, selection.run_id, work)
-        if changed:
-            _print_change(action, changed[0], as_json, compensates=compensates)
-        elif as_json:
-            print_json({"deleted": run_id})
-        else:
-            print_line(f"Deleted run {run_id}.")
+    if selection.run_id is None:
+        result = await _change_many(runtime, action, selection, change_many, as_json, options)
+        report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
-    result = with_client(
-        app_name, lambda runtime: _change_many(runtime, action, selection, change_many, as_json, options)
-    )
-    _print_result(action, result, dry_run=selection.dry_run, as_json=as_json)
-    if result.failed:
-        raise typer.Exit(1)
+    run_id = await runtime.runs.find(selection.run_id)
+    run = await change_one(runtime.runs, run_id, **options)
+    if run is not None:
+        compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
+        [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
+        _print_change(action, run, as_json, compensates=compensates)
+    elif as_json:
+        print_json({"deleted": run_id})
+    else:
+        print_line(f"Deleted run {run_id}.")
 
 
 async def _change_many(
@@ -68,15 +62,31 @@ async def _change_many(
             durable = await change_many(runtime.runs, **options, has_journal=True, dry_run=True)
             if durable.matched:
                 print_error("Durable runs that have started will compensate before they are canceled.")
-        if not typer.confirm(prompt, err=True):
+        if not confirm(prompt):
             return preview
+    with show_progress(action, as_json) as on_progress:
+        return await change_many(runtime.runs, **options, on_progress=on_progress)
+
+
+def confirm(prompt: str, *, abort: bool = False) -> bool:
+    """Ask for confirmation. With `abort`, end the command if the user declines."""
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            # asyncio's handler only cancels the task, which would leave the prompt waiting after Ctrl+C.
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+        return typer.confirm(prompt, err=True, abort=abort)
+
+
+@contextmanager
+def show_progress(action: str, as_json: bool) -> Generator[OnProgress | None]:
+    """Show a progress bar, and yield its callback, or `None` if the bar is hidden."""
     with progress_bar(hidden=as_json) as bar:
         task = bar.add_task(action, total=None)
 
         def show(processed: int, total: int) -> None:
             bar.update(task, completed=processed, total=total)
 
-        return await change_many(runtime.runs, **options, on_progress=None if bar.disable else show)
+        yield None if bar.disable else show
 
 
 def _allows_compensation(action: str, options: dict[str, Any]) -> bool:
@@ -98,7 +108,8 @@ def _print_change(action: str, run: Run, as_json: bool, *, compensates: bool) ->
         print_line(f"Run {run.id} {describe_state(run.state)}{due}.")
 
 
-def _print_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bool) -> None:
+def report_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bool) -> None:
+    """Print the result of a bulk action, and exit with status 1 if any run failed."""
     if as_json:
         print_json(result)
     elif dry_run:
@@ -113,3 +124,5 @@ def _print_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bo
             print_error("A run is skipped if it has started, or if another run still needs its outcome or its key.")
         for run_id, reason in result.failed:
             print_error(f"Run {run_id}: {reason}")
+    if result.failed:
+        raise typer.Exit(1)

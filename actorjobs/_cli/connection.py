@@ -6,22 +6,21 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial, wraps
+from inspect import Parameter, Signature, signature
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, Any
 
 import typer
 
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._model.principal import acting_as
-from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.backends.registry import database_path, parse_url, redact_store_url
 from actorjobs._store.store import Store, open_store
 from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
 from actorjobs.errors import StoreUnavailable
-
-T = TypeVar("T")
 
 AppArgument = Annotated[
     str | None, typer.Argument(metavar="APP", help="The runtime, as module:attribute. Default: ACTORJOBS_APP.")
@@ -47,26 +46,38 @@ def require_store(settings: Settings) -> None:
         )
 
 
-def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]], *, create: bool = False) -> T:
-    """Open the runtime as a client, call `work`, and return its result.
+def with_client(command: Callable[..., Awaitable[None]], *, create: bool = False) -> Callable[..., None]:
+    """Turn an async function into a command with `--app`, and pass it an open client first.
 
-    A missing SQLite file is an error, unless `create` is set for a change that is useful
-    before the first run.
+    A missing SQLite file is an error, unless `create` is set and this is not a dry run.
     """
-    runtime = load_app_if_any(app)
-    if not create:
-        require_store(runtime.settings)
-    is_new = is_missing_file(runtime.settings)
 
-    async def connect_and_call() -> T:
-        async with runtime.client():
-            if is_new:
-                url = redact_store_url(runtime.settings.store_url)
-                typer.echo(f"Created a new store at {url}. Is this the right directory?", err=True)
-            return await work(runtime)
+    @wraps(command)
+    def run(*args: Any, app_name: str | None, **kwargs: Any) -> None:
+        runtime = load_app_if_any(app_name)
+        if not create or kwargs.get("dry_run"):
+            require_store(runtime.settings)
+        is_new = is_missing_file(runtime.settings)
 
-    with acting_as(system_user(), via="cli"):
-        return asyncio.run(connect_and_call())
+        async def connect_and_call() -> None:
+            async with runtime.client():
+                if is_new:
+                    url = redact_store_url(runtime.settings.store_url)
+                    typer.echo(f"Created a new store at {url}. Is this the right directory?", err=True)
+                await command(runtime, *args, **kwargs)
+
+        with acting_as(system_user(), via="cli"):
+            asyncio.run(connect_and_call())
+
+    _, *parameters = signature(command, eval_str=True).parameters.values()
+    app_option = Parameter("app_name", Parameter.KEYWORD_ONLY, default=None, annotation=AppOption)
+    # Typer reads the options of a command from its signature.
+    vars(run)["__signature__"] = Signature([*parameters, app_option])
+    return run
+
+
+with_creating_client = partial(with_client, create=True)
+"""The decorator for a change that is useful before the first run, such as a pause."""
 
 
 def system_user() -> str:
@@ -74,15 +85,6 @@ def system_user() -> str:
     name = platform.user_name()
     sudo_user = os.environ.get("SUDO_USER")
     return f"{name} (sudo by {sudo_user})" if sudo_user and sudo_user != name else name
-
-
-def with_run(app: str | None, short_id: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:
-    """Resolve a short run ID, then call `work` with a client and the full ID."""
-
-    async def resolve_and_call(runtime: Runtime) -> T:
-        return await work(runtime, await runtime.runs.find(short_id))
-
-    return with_client(app, resolve_and_call)
 
 
 @asynccontextmanager

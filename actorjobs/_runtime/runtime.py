@@ -56,7 +56,7 @@ from actorjobs._runtime.arguments import (
 from actorjobs._runtime.notebook import find_orphaned_runtimes
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
 from actorjobs._store.sql.diagnostics import UnsupportedTopology
-from actorjobs._store.store import Store, StoreHandle
+from actorjobs._store.store import StoreHandle
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
@@ -68,6 +68,7 @@ from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePerm
 from actorjobs.telemetry._metrics.instruments import MeterProvider
 
 if TYPE_CHECKING:
+    from actorjobs._admin.api import AdminApi
     from actorjobs._admin.audit import Audit
     from actorjobs._admin.batches import Batches
     from actorjobs._admin.diagnostics.doctor import Finding
@@ -973,14 +974,9 @@ class Runtime(DispatchMixin, Dispatcher):
         )
 
 
-def get_session(runtime: Runtime) -> RuntimeSession:
-    """Return the internal components of an open runtime."""
-    return runtime._session  # pyright: ignore[reportPrivateUsage]
-
-
-def get_store(runtime: Runtime) -> Store:
-    """Return the store of an open runtime, including its repositories."""
-    return get_session(runtime).store
+def get_admin(runtime: Runtime) -> AdminApi:
+    """Return the admin API of an open runtime, including its private operations."""
+    return runtime._session.admin  # pyright: ignore[reportPrivateUsage]
 
 
 def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:

@@ -14,7 +14,8 @@ from typing import Any, Self
 from uuid import uuid4
 
 from actorjobs._engine.events import Dispatched, Subscriber
-from actorjobs._runtime.runtime import Runtime, get_store
+from actorjobs._runtime.internals import get_store
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.framework_hooks import share_test_transaction
 from actorjobs.config import EMBEDDED

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -11,12 +10,11 @@ from typing import Any, Final, TypeAlias
 from actorjobs._admin.audit import describe_criteria
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.filters import parse_time, resolve_filter
-from actorjobs._admin.runs import MAX_PAGE_SIZE, Runs, dispatch_replay
+from actorjobs._admin.runs import Runs, dispatch_replay
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
-from actorjobs._runtime.runtime import get_session, get_store
-from actorjobs._support.sequences import batched
-from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
+from actorjobs._runtime.runtime import get_admin
+from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.web._auth.permissions import Permission, User, require
 from actorjobs.web._request import RequestContext
 
@@ -91,14 +89,9 @@ def _bind_action(runs: Runs, action: str, *, reason: str | None, run_at: datetim
 
 async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
     """Replay a run with an edited payload, and return the ID of the new run."""
-    # An invalid payload is audited too, because the error can depend on the run's
-    # secrets.
     try:
-        return await dispatch_replay(ctx.runtime.runs, run.id, payload=read_payload(), reason=reason)
+        return await get_admin(ctx.runtime).dispatcher.replay_edited(run, read_payload, reason)
     except PayloadInvalid as error:
-        await get_session(ctx.runtime).admin.audit_writer.record_start(
-            "replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant
-        )
         redactor = await ctx.redactor.for_run(run)
         raise type(error)(redactor.text(str(error))) from None
 
@@ -123,25 +116,12 @@ async def apply_action(
     """
     if action == "cancel":
         if children:
-            await _check_descendants(ctx, run)
+            await ctx.data.check_descendants(run)
         return await ctx.runtime.runs.cancel(run.id, reason=reason, children=children, force=force)
     if children or force:
         raise InvalidOption(f"children and force apply only to cancel, not to {action}.")
     apply = _bind_action(ctx.runtime.runs, action, reason=reason, run_at=parse_due_time(at))
     return await apply(run.id)
-
-
-async def _check_descendants(ctx: RequestContext, run: Run) -> None:
-    """Raise `PolicyDenied` if an unfinished descendant is outside the user's scope."""
-    scope = ctx.scope
-    if scope.is_unrestricted:
-        return
-    runs = get_store(ctx.runtime).runs
-    ids = await runs.list_unfinished_descendants(run.id)
-    for page in batched(ids, MAX_PAGE_SIZE):
-        group = await runs.get_each(page)
-        if any(isinstance(child, Run) and not scope.contains(child) for child in group):
-            raise scope.denied_error()
 
 
 def parse_due_time(text: str | None) -> datetime | None:
@@ -182,21 +162,16 @@ async def start_operation(
     else:
         target = describe_criteria(resolve_filter(None, criteria))
     runs = ctx.runtime.runs
+    operations = get_admin(ctx.runtime).operations
     apply = _bind_action(runs, action, reason=reason, run_at=run_at)
 
     async def work(on_progress: Callable[[int, int], object]) -> BulkResult:
         if criteria is not None:
             apply_to_matching = _bind_bulk_action(runs, action, reason=reason, run_at=run_at)
             return await apply_to_matching(**_restrict_states(action, criteria), rate=rate, on_progress=on_progress)
-        eligible_ids = await get_store(ctx.runtime).runs.sort_by_position(ids)
-        if action == "replay":
-            # Skip runs that were already replayed, so that their work is not done twice.
-            selected = await get_store(ctx.runtime).runs.get_each(eligible_ids)
-            eligible_ids = [run.id for run in selected if isinstance(run, Run) and run.replayed_as is None]
-        result = await _apply_to_each(eligible_ids, apply, on_progress)
-        return replace(result, skipped=len(ids) - len(eligible_ids))
+        return await operations.apply_to_selected(action, ids, apply, on_progress)
 
-    return await ctx.state.operations.start(action, target, ctx.scope, work)
+    return await operations.start(action, target, repr(ctx.scope), work)
 
 
 def _bind_bulk_action(
@@ -227,14 +202,3 @@ def _restrict_states(action: str, criteria: Mapping[str, Any]) -> dict[str, Any]
     if not states:
         raise InvalidOption(f"Cannot {action} runs in this state.")
     return {**criteria, "state": states}
-
-
-async def _apply_to_each(ids: Sequence[str], apply: RunAction, on_progress: Callable[[int, int], object]) -> BulkResult:
-    failed: list[tuple[str, str]] = []
-    for processed, run_id in enumerate(ids, start=1):
-        try:
-            await apply(run_id)
-        except ActorJobsError as error:
-            failed.append((run_id, str(error)))
-        on_progress(processed, len(ids))
-    return BulkResult(matched=len(ids), done=len(ids) - len(failed), failed=tuple(failed[:100]))

@@ -23,10 +23,10 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
+from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
-from actorjobs._runtime.redaction import RedactorRegistry
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound
 from actorjobs.web._api import endpoints as api
@@ -42,7 +42,6 @@ from actorjobs.web._auth.permissions import (
     resolve_user,
 )
 from actorjobs.web._auth.sessions import SESSION_COOKIE, LoginThrottle, Sessions, is_https
-from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._http import TooLarge, form_value, http_status, read_form, safe_redirect_path
 from actorjobs.web._live_updates import ChangeFeed
@@ -268,8 +267,7 @@ class Dashboard:
                 cache=query_cache,
                 runtime=self._runtime,
                 templates=_load_templates(),
-                redactors=RedactorRegistry(self._runtime),
-                operations=Operations(self._runtime),
+                redactors=RedactorRegistry(get_definitions(self._runtime)),
                 change_feed=ChangeFeed(self._runtime, query_cache.invalidate_fresh),
                 name=self._name,
                 environment=self._environment,

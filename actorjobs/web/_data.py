@@ -8,19 +8,29 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
-from actorjobs._admin.diagnostics.explain import load_workers
-from actorjobs._admin.runs import UNIQUE_SUFFIX_LENGTH
+from actorjobs._admin.operators.titles import JobLabels
+from actorjobs._admin.runs import MAX_PAGE_SIZE, UNIQUE_SUFFIX_LENGTH
 from actorjobs._brokers.backlog import fetch_backlog
+from actorjobs._model.journal import Recovery
 from actorjobs._model.run import BatchInfo, Run
-from actorjobs._runtime.runtime import Runtime, get_session, get_store
-from actorjobs._runtime.titles import JobLabels
+from actorjobs._model.streams import StreamEntry
+from actorjobs._runtime.internals import get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_admin, get_definitions
 from actorjobs._store.records import AttemptStats, QueueInfo
-from actorjobs._store.reports import Backlog, ErrorGroup, Operation, ScheduleInfo, WorkerInfo
-from actorjobs._store.search.statistics import HOUR
-from actorjobs.errors import (
-    ActorJobsError,
-    RunNotFound,
+from actorjobs._store.reports import (
+    AuditEntry,
+    Backlog,
+    BacklogSample,
+    BatchFlow,
+    ErrorGroup,
+    Operation,
+    ScheduleInfo,
+    WorkerInfo,
 )
+from actorjobs._store.search.statistics import HOUR, MINUTE
+from actorjobs._store.store import Store
+from actorjobs._support.sequences import batched
+from actorjobs.errors import ActorJobsError, RunNotFound
 from actorjobs.web._auth.scope import Scope
 from actorjobs.web._cache import QueryCache
 
@@ -43,11 +53,15 @@ class Queries:
         self._cache = cache
         self._scope = scope
 
+    @property
+    def _store(self) -> Store:
+        return get_store(self._runtime)
+
     async def now(self) -> datetime:
         """Return the store's time, or the host's time if the store is unavailable."""
 
         async def measure_offset() -> timedelta:
-            return await get_store(self._runtime).now() - datetime.now(UTC)
+            return await self._store.now() - datetime.now(UTC)
 
         offset = timedelta()
         with suppress(ActorJobsError):
@@ -57,7 +71,7 @@ class Queries:
     async def backlog(self) -> Backlog:
         """Return the backlog of each queue."""
         runtime = self._runtime
-        load = partial(fetch_backlog, get_store(runtime), get_session(runtime).broker, runtime.declared_queues)
+        load = partial(fetch_backlog, self._store, get_session(runtime).broker, runtime.declared_queues)
         return await self._cache.fresh("backlog", load)
 
     async def queues(self) -> Sequence[QueueInfo]:
@@ -72,35 +86,53 @@ class Queries:
         """Return the newest batches."""
         return await self._cache.fresh("batches", partial(self._runtime.batches.list, limit=MAX_BATCHES))
 
+    async def batch_contents(
+        self, batch: BatchInfo, *, max_runs: int, max_children: int
+    ) -> tuple[BatchFlow, Sequence[BatchInfo]]:
+        """Return the runs in a batch's flow diagram, and its nested batches."""
+        batches = self._store.batches
+        return await batches.flow(batch.id, max_runs), await batches.list_children(batch.id, max_children)
+
     async def errors(self) -> Sequence[ErrorGroup]:
         """Return the error groups in the user's scope, with unredacted messages."""
         scope = self._scope
         return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.restrict()))
 
+    async def examples(self, groups: Sequence[ErrorGroup]) -> list[Run]:
+        """Return the example runs of the user's error groups, without large values."""
+        load = partial(self._store.runs.get_each, [group.example for group in groups], omit_large=True)
+        return [run for run in await self._cache.fresh(f"examples {self._scope}", load) if isinstance(run, Run)]
+
     async def last_day_stats(self) -> Sequence[AttemptStats]:
         """Return the last day's attempt counts by hour, queue and job."""
+        return await self._cache.recent("day", partial(self._load_stats, timedelta(days=1), HOUR))
 
-        async def load() -> Sequence[AttemptStats]:
-            store = get_store(self._runtime)
-            return await store.statistics.since(await store.now() - timedelta(days=1), HOUR)
+    async def recent_stats(self, minutes: int) -> Sequence[AttemptStats]:
+        """Return the attempt counts of the last `minutes` by minute, queue and job."""
+        return await self._cache.fresh("minutes", partial(self._load_stats, timedelta(minutes=minutes - 1), MINUTE))
 
-        return await self._cache.recent("day", load)
+    async def _load_stats(self, period: timedelta, resolution: int) -> Sequence[AttemptStats]:
+        return await self._store.statistics.since(await self._store.now() - period, resolution)
+
+    async def waiting_samples(self, since: datetime) -> Sequence[BacklogSample]:
+        """Return the samples of the number of waiting runs."""
+        return await self._cache.fresh("waiting", lambda: self._store.statistics.waiting(since))
+
+    async def pause_entries(self) -> Sequence[AuditEntry]:
+        """Return the latest audit entries for pauses and resumes."""
+        return await self._cache.fresh("pauses", lambda: self._store.audit.list(200, actions=("pause", "resume")))
 
     async def workers(self) -> Sequence[WorkerInfo]:
         """Return all workers. The result may be up to 15 seconds old."""
-
-        async def load() -> Sequence[WorkerInfo]:
-            return await load_workers(get_store(self._runtime), await get_store(self._runtime).now())
-
-        return await self._cache.recent("workers", load)
+        return await self._cache.recent("workers", get_admin(self._runtime).reports.workers)
 
     def job_names(self, job: str) -> Sequence[str]:
         """Return every name under which a job's runs may be stored."""
-        return get_store(self._runtime).jobs.names(job)
+        return self._store.jobs.names(job)
 
     async def job_labels(self) -> JobLabels:
         """Return the titles and display fields of the jobs."""
-        return JobLabels(self._runtime, await self.workers())
+        return JobLabels(get_definitions(self._runtime), await self.workers())
 
     async def run(self, run_id: str) -> Run:
         """Fetch a run by its ID, its short ID, or the last twelve characters of its ID.
@@ -119,10 +151,39 @@ class Queries:
                 return run
         raise RunNotFound(describe_missing_run(run_id))
 
+    async def check_descendants(self, run: Run) -> None:
+        """Raise `PolicyDenied` if an unfinished descendant is outside the user's scope."""
+        scope = self._scope
+        if scope.is_unrestricted:
+            return
+        runs = self._store.runs
+        ids = await runs.list_unfinished_descendants(run.id)
+        for page in batched(ids, MAX_PAGE_SIZE):
+            group = await runs.get_each(page)
+            if any(isinstance(child, Run) and not scope.contains(child) for child in group):
+                raise scope.denied_error()
+
+    async def dispatched_by(self, run: Run) -> str | None:
+        """Return the API user who dispatched a run, if any."""
+        return await self._store.runs.dispatched_by(run.id)
+
+    async def stream(self, run: Run) -> Sequence[StreamEntry]:
+        """Return the stream of a run's current generation."""
+        # The secrets of earlier generations are gone, so their values cannot be redacted.
+        return await self._store.streams.entries(run.id, current=True)
+
+    async def recovery(self, run: Run, *, has_journal: bool) -> Recovery:
+        """Return whether a run can be retried or replayed, given any compensation."""
+        return await self._store.journal.recovery(run.id) if has_journal or run.parent else Recovery()
+
+    async def holds_key(self, run: Run) -> bool:
+        """Return whether a dead letter holds its `Ordered` key."""
+        return (await self._store.limits.order_status(run.id)).is_holding
+
     async def operation(self, operation_id: int) -> Operation:
         """Fetch a bulk operation. Scoped users see only operations with their exact scope."""
         scope = self._scope
-        operation = await get_store(self._runtime).operations.get(operation_id)
+        operation = await self._store.operations.get(operation_id)
         if operation is None or not (scope.is_unrestricted or operation.scope == repr(scope)):
             raise RunNotFound(f"Operation {operation_id} does not exist.")
         return operation

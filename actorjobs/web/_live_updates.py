@@ -8,7 +8,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Final
 
-from actorjobs._runtime.runtime import Runtime, get_store
+from actorjobs._runtime.internals import get_store
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import ActorJobsError
 
 POLL_INTERVAL: Final = 1.0

@@ -6,9 +6,8 @@ from dataclasses import dataclass
 
 from jinja2 import Environment
 
-from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._runtime.runtime import Runtime
-from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._live_updates import ChangeFeed
 
@@ -20,7 +19,6 @@ class AppState:
     runtime: Runtime
     templates: Environment
     redactors: RedactorRegistry
-    operations: Operations
     change_feed: ChangeFeed
     cache: QueryCache
     name: str

@@ -25,7 +25,6 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._cli.worker.process import run_on_uvloop
-from actorjobs._runtime.runtime import get_store
 from benchmarks.features.batches import new_store
 from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.fixtures import fill
@@ -72,7 +71,7 @@ async def worker(client: aj.Runtime, url: str, *queues: str, keep: str) -> Async
         sys.executable, *arguments, env=bare_environment() | settings, stdout=subprocess.DEVNULL
     )
     try:
-        while all(info.pid != process.pid for info in await get_store(client).workers.list()):
+        while all(info.pid != process.pid for info in await client._session.store.workers.list()):
             if process.returncode is not None:
                 raise SystemExit("The worker failed to start.")
             await asyncio.sleep(0.1)

@@ -14,7 +14,7 @@ from sqlalchemy import text, update
 
 import actorjobs as aj
 from actorjobs._model.journal import Entry
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness
 from tests.durable.effects import (

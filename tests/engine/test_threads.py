@@ -13,7 +13,7 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._engine.executor import Executor
 from actorjobs._model.run import CancelReason
-from actorjobs._runtime.runtime import get_session
+from actorjobs._runtime.internals import get_session
 from tests.conftest import MakeRuntime
 from tests.support.fleet import Fleet
 from tests.support.waiting import TIMEOUT_SECONDS, until

@@ -12,7 +12,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._brokers import notifier
 from actorjobs._model.claims import ClaimRequest, ClaimResult
-from actorjobs._runtime.runtime import get_session
+from actorjobs._runtime.internals import get_session
 from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime

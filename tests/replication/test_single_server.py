@@ -10,7 +10,7 @@ from sqlalchemy import event
 
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest, release_claim
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.durable import journal
 from tests.replication.support import diagnose_replication, fetch_value
 from tests.support.waiting import TIMEOUT_SECONDS

@@ -23,7 +23,7 @@ from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import ClaimRequest, release_claim
 from actorjobs._model.journal import Entry
 from actorjobs._runtime.external import recorder
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.internals import get_store
 from tests.deploy.test_postgres_roles import SQL as ROLES_SQL
 from tests.replication.support import diagnose_replication, fetch_value, migrate
 from tests.support.waiting import becomes

@@ -7,9 +7,9 @@ from typing import Annotated
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
+from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._codec.redaction import REDACTED
-from actorjobs._runtime.redaction import RedactorRegistry
-from actorjobs._runtime.titles import JobLabels
+from actorjobs._runtime.runtime import get_admin, get_definitions
 from tests.conftest import MakeRuntime
 
 
@@ -29,7 +29,7 @@ async def other(payload: Confirmation) -> None: ...
 async def test_job_labels_come_from_worker_metadata(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm, other) as runtime, make_runtime().client() as client:
         workers = await client.store.workers.list()
-        for labels in (JobLabels(client, workers), JobLabels(runtime, ())):
+        for labels in (JobLabels(get_definitions(client), workers), JobLabels(get_definitions(runtime), ())):
             for job in ("mail:confirm", "mail:old"):
                 assert (labels.title(job), [*labels.display_fields(job)]) == (
                     "order confirmation",
@@ -41,6 +41,6 @@ async def test_job_labels_come_from_worker_metadata(make_runtime: MakeRuntime) -
 
 async def test_secret_fields_are_redacted_under_aliases_too(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm), make_runtime().client() as client:
-        redactors = await RedactorRegistry(client).refresh()
+        redactors = await get_admin(client).reports.redactors()
         for job in ("mail:confirm", "mail:old"):
             assert redactors.for_job(job).content({"pin": "1234", "order_id": 7}) == {"pin": REDACTED, "order_id": 7}

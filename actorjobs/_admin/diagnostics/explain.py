@@ -43,7 +43,7 @@ MAX_DEPENDENCIES_SHOWN: Final = 10
 MAX_HOLDERS_SHOWN: Final = 3
 MAX_ENTRIES_SHOWN: Final = 10
 MAX_REJECTIONS_SHOWN: Final = 3
-LAST_ERROR: Final = "Its last error was"
+RECOVERY_HINT: Final = "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 HIDDEN: Final = ""
 """The placeholder for the name of a run or batch that the caller may not see."""
 UNAVAILABLE: Final = "unavailable"
@@ -226,46 +226,65 @@ async def load_details(
     if run.state in REOPENABLE:
         recovery = await store.journal.recovery(run.id) if journal or run.parent else Recovery()
         snapshot = replace(snapshot, recovery=recovery, order=await store.limits.order_status(run.id))
-    if run.state not in WAITING:
-        if run.attempt <= 1:
-            return snapshot
-        return replace(snapshot, resumptions=find_resumptions(await store.runs.attempts(run.id), run.attempt))
-    keys = [limit.key for limit in snapshot.exhausted_limits(run)]
-    limits = await store.limits.usage(keys, before=run.id) if keys else ()
-    running = await list_running(store, None) if keys else ()
+    if run.state in WAITING:
+        snapshot = await _load_dependencies(store, run, await _load_competitors(store, run, snapshot))
+        return snapshot if may_see is None else await _hide_other_runs(store, run, snapshot, may_see)
+    if run.attempt <= 1:
+        return snapshot
+    return replace(snapshot, resumptions=find_resumptions(await store.runs.attempts(run.id), run.attempt))
+
+
+async def _load_competitors(store: Store, run: Run, snapshot: RunSnapshot) -> RunSnapshot:
+    """Add the runs that are ahead of a waiting run, in its queue and in its limits."""
     longest = next(iter(await list_running(store, run.queue)), None)
+    snapshot = replace(snapshot, longest=longest, ahead=await store.runs.count_ahead(run, MAX_RUNS_AHEAD))
+    keys = [limit.key for limit in snapshot.exhausted_limits(run)]
+    if not keys:
+        return snapshot
+    running = await list_running(store, None)
+    return replace(
+        snapshot,
+        limits={limit.key: limit for limit in await store.limits.usage(keys, before=run.id) if limit.is_full},
+        holders={key: [other for other in running if key in other.limits] for key in keys},
+        median_duration=await _load_median_duration(store, run.job),
+    )
+
+
+async def _load_dependencies(store: Store, run: Run, snapshot: RunSnapshot) -> RunSnapshot:
+    """Add the runs and batches that a run depends on, and the failures that block it."""
     dependencies = await store.dependencies.list_for_runs([run.id]) if run.is_blocked else ()
-    awaited = [run_id for entry in find_open_entries(run, journal) for run_id in entry.awaited_runs]
+    entries = find_open_entries(run, snapshot.journals.get(run.id, ()))
+    awaited = [run_id for entry in entries for run_id in entry.awaited_runs]
     failed = dict(await store.dependencies.find_failed([run.id, *awaited])) if dependencies or awaited else {}
     if failed.get(run.id) in {dependency.depends_on_id for dependency in dependencies}:
         del failed[run.id]
-    if may_see is not None:
-        failed = {}
-        if (head := snapshot.heads.get(run.id)) is not None:
-            [first] = await store.runs.get_each([head.id])
-            if not (isinstance(first, Run) and await may_see(first)):
-                snapshot = replace(snapshot, heads={run.id: head._replace(id=HIDDEN)})
-        running = [other for other in running if await may_see(other)]
-        longest = longest if longest is not None and await may_see(longest) else None
-        upstream = await store.runs.get_each(
-            [dependency.depends_on_id for dependency in dependencies if not dependency.is_batch]
-        )
-        visible = {other.id for other in upstream if isinstance(other, Run) and await may_see(other)}
-        dependencies = [
+    return replace(snapshot, dependencies=dependencies, failed_dependencies=failed)
+
+
+async def _hide_other_runs(
+    store: Store, run: Run, snapshot: RunSnapshot, may_see: Callable[[Run], Awaitable[bool]]
+) -> RunSnapshot:
+    """Remove or anonymize all batches, and the runs that `may_see` rejects."""
+
+    async def keep_visible(runs: Iterable[object]) -> list[Run]:
+        return [other for other in runs if isinstance(other, Run) and await may_see(other)]
+
+    head = snapshot.heads.get(run.id)
+    if head is not None and not await keep_visible(await store.runs.get_each([head.id])):
+        snapshot = replace(snapshot, heads={run.id: head._replace(id=HIDDEN)})
+    upstream = [dependency.depends_on_id for dependency in snapshot.dependencies if not dependency.is_batch]
+    visible = {other.id for other in await keep_visible(await store.runs.get_each(upstream))}
+    return replace(
+        snapshot,
+        longest=next(iter(await keep_visible([snapshot.longest])), None),
+        holders={key: await keep_visible(holders) for key, holders in snapshot.holders.items()},
+        dependencies=[
             dependency
             if dependency.depends_on_id in visible or dependency.state is None
             else replace(dependency, name=HIDDEN)
-            for dependency in dependencies
-        ]
-    return replace(
-        snapshot,
-        limits={limit.key: limit for limit in limits if limit.is_full},
-        ahead=await store.runs.count_ahead(run, MAX_RUNS_AHEAD),
-        longest=longest,
-        dependencies=dependencies,
-        failed_dependencies=failed,
-        holders={key: [other for other in running if key in other.limits] for key in keys},
-        median_duration=await _load_median_duration(store, run.job) if keys else None,
+            for dependency in snapshot.dependencies
+        ],
+        failed_dependencies={},
     )
 
 
@@ -323,10 +342,7 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
 def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
     if run.state is RunState.DEAD_LETTERED and run.available_at >= BLOCKED_UNTIL:  # It could not take its input.
         return "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
-    if snapshot.recovery.advice:
-        return snapshot.recovery.advice
-    # The dashboard recognizes CLI hints by their leading backtick and omits them.
-    return "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
+    return snapshot.recovery.advice or RECOVERY_HINT
 
 
 def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:
@@ -365,7 +381,7 @@ def describe_last_error(run: Run) -> Iterator[str]:
     """Yield a sentence about the run's last error, if it has one."""
     if run.errors:
         error = run.errors[-1]
-        yield f"{LAST_ERROR} {error.name} in attempt {error.attempt}: {first_line(error.message)}"
+        yield f"Its last error was {error.name} in attempt {error.attempt}: {first_line(error.message)}"
 
 
 def _describe_dead_letter_reason(run: Run) -> str:

@@ -6,10 +6,9 @@ from typing import Any
 
 import typer
 
-from actorjobs._admin.diagnostics.explain import load_workers
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_list
-from actorjobs._runtime.runtime import Runtime, get_store
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
 
@@ -17,13 +16,11 @@ app = typer.Typer(no_args_is_help=True)
 
 
 @app.command("list")
-def list_workers(app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def list_workers(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List the active and recently dead workers with their queues and errors."""
-
-    async def load(runtime: Runtime) -> list[WorkerInfo]:
-        return await load_workers(get_store(runtime), await get_store(runtime).now())
-
-    workers = sorted(with_client(app_name, load), key=lambda worker: (worker.is_dead, worker.host, worker.id))
+    workers = await get_admin(runtime).reports.workers()
+    workers.sort(key=lambda worker: (worker.is_dead, worker.host, worker.id))
     columns = ("worker", "host", "pid", "queues", "started", "last heartbeat", "status")
     print_list([_describe(worker) for worker in workers], columns, _format_row, as_json)
 

@@ -9,7 +9,8 @@ import typer
 
 from actorjobs._admin.audit import MAX_PAGE_SIZE
 from actorjobs._admin.filters import parse_time
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.confirm import confirm
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.reports import AuditEntry
@@ -23,39 +24,36 @@ Since = Annotated[
 
 
 @app.command("list")
-def list_entries(
+@with_client
+async def list_entries(
+    runtime: Runtime,
     since: Since = None,
     principal: Annotated[str | None, typer.Option(help="Only entries for this user or service.")] = None,
     action: Annotated[str | None, typer.Option(help="Only this action, such as delete, reveal or cancel.")] = None,
     limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="Show at most this many entries.")] = 50,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
-    entries = with_client(
-        app_name, lambda runtime: runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
-    )
+    entries = await runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
     print_list(entries, ("at", "principal", "via", "action", "target", "runs", "reason"), _format_row, as_json)
 
 
 @app.command()
-def export(since: Since = None, app_name: AppOption = None) -> None:
+@with_client
+async def export(runtime: Runtime, since: Since = None) -> None:
     """Write all entries to standard output as JSON Lines, oldest first."""
     start = None if since is None else parse_time("--since", since)
-
-    async def work(runtime: Runtime) -> None:
-        async for entry in runtime.audit.export(since=start):
-            print_json(entry)
-
-    with_client(app_name, work)
+    async for entry in runtime.audit.export(since=start):
+        print_json(entry)
 
 
 @app.command()
-def purge(
+@with_client
+async def purge(
+    runtime: Runtime,
     before: Annotated[str, typer.Option(help="Delete entries older than this: 365d or 2026-01-31.")],
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
-    app_name: AppOption = None,
 ) -> None:
     """Delete old entries.
 
@@ -63,8 +61,8 @@ def purge(
     """
     until = parse_time("--before", before)
     if not yes:
-        typer.confirm(f"Delete audit entries from before {until:%Y-%m-%d %H:%M %Z}?", err=True, abort=True)
-    deleted = with_client(app_name, lambda runtime: runtime.audit.purge(until))
+        confirm(f"Delete audit entries from before {until:%Y-%m-%d %H:%M %Z}?", abort=True)
+    deleted = await runtime.audit.purge(until)
     print_line(f"Deleted {plural(deleted, 'audit entry')}.")
 
 

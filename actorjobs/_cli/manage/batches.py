@@ -7,12 +7,11 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.runs import Reason
 from actorjobs._cli.output import print_json, print_list, print_table
-from actorjobs._model.run import BatchInfo, Run, RunState
-from actorjobs._runtime.redaction import redact_runs
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._model.run import BatchInfo, RunState
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
 
 app = typer.Typer(no_args_is_help=True)
@@ -23,33 +22,30 @@ MAX_DEAD_LETTERS = 20
 
 
 @app.command("list")
-def list_batches(
+@with_client
+async def list_batches(
+    runtime: Runtime,
     name: Annotated[str | None, typer.Option(help="Only batches with this name.")] = None,
     limit: Annotated[int, typer.Option(min=1, max=1000, help="Show at most this many batches.")] = 20,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List batches with their progress, newest first."""
-    _print_batches(with_client(app_name, lambda runtime: runtime.batches.list(name=name, limit=limit)), as_json)
+    _print_batches(await runtime.batches.list(name=name, limit=limit), as_json)
 
 
 @app.command()
-def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def show(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False) -> None:
     """Show a batch with its callbacks and its most recent dead letters."""
-
-    async def work(runtime: Runtime) -> tuple[BatchInfo, Sequence[Run], Sequence[Run]]:
-        info = await runtime.batches.get(batch_id)
-        callbacks = [
-            run
-            for callback_batch in callback_batch_ids(batch_id)
-            for run in await runtime.runs.list(batch=callback_batch)
-        ]
-        dead_letters = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MAX_DEAD_LETTERS)
-        return info, await redact_runs(runtime, callbacks), await redact_runs(runtime, dead_letters)
-
-    info, callbacks, dead_letters = with_client(app_name, work)
+    info = await runtime.batches.get(batch_id)
+    callbacks = [
+        run for callback_batch in callback_batch_ids(batch_id) for run in await runtime.runs.list(batch=callback_batch)
+    ]
+    page = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MAX_DEAD_LETTERS)
+    redactors = await get_admin(runtime).reports.redactors()
+    callbacks, dead_letters = redactors.redact_runs(callbacks), redactors.redact_runs(page)
     if as_json:
-        print_json({"batch": info, "callbacks": list(callbacks), "dead_lettered": list(dead_letters)})
+        print_json({"batch": info, "callbacks": callbacks, "dead_lettered": dead_letters})
         return
     _print_batches([info], as_json)
     for title, runs in (("Callbacks", callbacks), ("Dead letters (newest first)", dead_letters)):
@@ -59,24 +55,27 @@ def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = Fa
 
 
 @app.command()
-def cancel(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def cancel(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_json: JsonOption = False) -> None:
     """Cancel all runs in a batch. Its `finally_` callback still runs."""
-    _print_batches([with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason))], as_json)
+    _print_batches([await runtime.batches.cancel(batch_id, reason=reason)], as_json)
 
 
 @app.command()
-def seal(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def seal(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False) -> None:
     """Seal an abandoned batch so that it can finish with the runs that it has.
 
     Use this if the process that was filling the batch has died.
     """
-    _print_batches([with_client(app_name, lambda runtime: runtime.batches.seal(batch_id))], as_json)
+    _print_batches([await runtime.batches.seal(batch_id)], as_json)
 
 
 @app.command()
-def retry(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def retry(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_json: JsonOption = False) -> None:
     """Retry the failed runs in a batch and resume the batch."""
-    _print_batches([with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason))], as_json)
+    _print_batches([await runtime.batches.retry(batch_id, reason=reason)], as_json)
 
 
 def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -21,9 +21,7 @@ from actorjobs._cli.stdout import OutputFailed
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope, Run, RunState
-from actorjobs._runtime.audited_dispatch import dispatch_with_audit
-from actorjobs._runtime.redaction import RedactorRegistry
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import plural
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
@@ -87,9 +85,13 @@ def _open_client(runtime: Runtime) -> Generator[RunSync]:
         yield partial(Runtime.run_sync, runtime)
 
 
+async def _dispatch(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence[RunHandle[Any]]:
+    return await get_admin(runtime).dispatcher.dispatch(runtime, envelopes) if envelopes else ()
+
+
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
     with _open_client(runtime) as run_sync:
-        [accepted] = run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
+        [accepted] = run_sync(partial(_dispatch, runtime, [runtime.envelope(name, payload, **options)]))
     with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
         if as_json:
             print_json({"id": accepted.id, "existing": accepted.existing})
@@ -102,7 +104,7 @@ def _dispatch_and_wait(
 ) -> None:
     """Dispatch a run and print its redacted result, or raise the reason why it has none."""
     with _open_client(runtime) as run_sync:
-        [handle] = run_sync(partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)]))
+        [handle] = run_sync(partial(_dispatch, runtime, [runtime.envelope(name, payload, **options)]))
         if not as_json:
             print_error(f"Waiting for run {handle.id}" + (" (existing)." if handle.existing else "."))
         run, error = run_sync(partial(_wait, runtime, handle, timeout))
@@ -125,7 +127,7 @@ async def _wait(runtime: Runtime, handle: RunHandle[Any], timeout: float | None)
     run = await handle.run()
     while run.state is not RunState.SUCCEEDED and run.replayed_as is not None:  # `result()` follows these too.
         run = await runtime.runs.get(run.replayed_as)
-    redactor = (await RedactorRegistry(runtime).refresh()).for_run(run)
+    redactor = (await get_admin(runtime).reports.redactors()).for_run(run)
     if error is not None:
         error.args = (redactor.text(str(error)),)
     return redactor.run(run), error
@@ -159,7 +161,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
                     rejected.append((number, str(error)))
-            run_sync(partial(dispatch_with_audit, runtime, envelopes))
+            run_sync(partial(_dispatch, runtime, envelopes))
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
     _print_summary(accepted, rejected, as_json)

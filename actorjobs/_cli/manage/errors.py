@@ -9,10 +9,11 @@ import typer
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.runs import replay_one
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._cli.selection import Selection
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._support.text import plural
 
@@ -22,9 +23,10 @@ Group = Annotated[str, typer.Argument(metavar="GROUP", help="The error group ID,
 
 
 @app.command("list")
-def list_errors(app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def list_errors(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List the errors of dead-lettered and retrying runs, most frequent first."""
-    groups = with_client(app_name, lambda runtime: runtime.errors.list())
+    groups = await runtime.errors.list()
     print_list(groups, ("group", "job", "dead letters", "retrying", "last seen", "last error"), _format_row, as_json)
 
 
@@ -34,9 +36,10 @@ def _format_row(group: ErrorGroup) -> tuple[object, ...]:
 
 
 @app.command()
-def show(group_id: Group, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def show(runtime: Runtime, group_id: Group, as_json: JsonOption = False) -> None:
     """Show an error group with its most recent traceback."""
-    group = with_client(app_name, lambda runtime: runtime.errors.get(group_id))
+    group = await runtime.errors.get(group_id)
     if as_json:
         print_json(group)
         return
@@ -47,7 +50,9 @@ def show(group_id: Group, app_name: AppOption = None, as_json: JsonOption = Fals
 
 
 @app.command()
-def replay(
+@with_client
+async def replay(
+    runtime: Runtime,
     group_id: Group,
     rate: Annotated[
         float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum replay rate.")
@@ -55,9 +60,8 @@ def replay(
     reason: Annotated[str | None, typer.Option(help="A reason to record with the new runs.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the matching runs.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Replay the dead letters of an error group as new runs."""
     selection = Selection(error=group_id, rate=rate, dry_run=dry_run, yes=yes)
-    change("replay", selection, replay_one, Runs.replay_many, app_name, as_json, reason=reason)
+    await change(runtime, "replay", selection, replay_one, Runs.replay_many, as_json, reason=reason)

@@ -6,9 +6,10 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line
 from actorjobs._codec.encryption import Keys
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
 
 app = typer.Typer(no_args_is_help=True)
@@ -21,19 +22,20 @@ def new() -> None:
 
 
 @app.command()
-def rotate(
+@with_client
+async def rotate(
+    runtime: Runtime,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the values to rewrite.")] = False,
     decrypt: Annotated[
         bool, typer.Option("--decrypt", help="Rewrite values as plaintext to disable encryption.")
     ] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Re-encrypt all data in this namespace with the first key.
 
     Exits with status 1 if any values are skipped.
     """
-    rotation = with_client(app_name, lambda runtime: runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt))
+    rotation = await runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt)
     skipped = {f"encrypted with the missing key {key}": count for key, count in rotation.missing_keys.items()}
     skipped |= {
         f"of unknown job {job}, left unencrypted (pass an --app that has this job)": count

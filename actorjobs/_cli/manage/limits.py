@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.output import print_line, print_list
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
 
@@ -28,25 +29,27 @@ Reason = Annotated[str | None, typer.Option(help="A reason to show in `limits li
 
 
 @app.command("list")
-def list_limits(
+@with_client
+async def list_limits(
+    runtime: Runtime,
     limit: Annotated[int, typer.Option("--limit", min=1, max=10_000, help="Show at most this many limits.")] = 50,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List limits and their usage, ordered by the number of waiting runs."""
-    limits = with_client(app_name, lambda runtime: runtime.limits.list(limit=limit))
+    limits = await runtime.limits.list(limit=limit)
     print_limits(limits, as_json)
     if len(limits) == limit and not as_json:
         print_line("There may be more limits. Increase --limit to see them.")
 
 
 @app.command("set")
-def set_limit(
+@with_creating_client
+async def set_limit(
+    runtime: Runtime,
     key: Key,
     concurrency: Concurrency = None,
     rate: Rate = None,
     reason: Reason = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Override a limit in all processes until the override is cleared."""
@@ -55,32 +58,29 @@ def set_limit(
         raise InvalidOption(
             "Specify --concurrency or --rate. To restore the declared limit, use `actorjobs limits clear`."
         )
-    usage = with_client(
-        app_name,
-        lambda runtime: runtime.limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason),
-        create=True,
-    )
+    usage = await runtime.limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
     print_limits([usage], as_json)
 
 
 @app.command()
-def pause(key: Key, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_creating_client
+async def pause(runtime: Runtime, key: Key, reason: Reason = None, as_json: JsonOption = False) -> None:
     """Stop starting runs with this key. Running runs continue."""
-    print_limits(
-        [with_client(app_name, lambda runtime: runtime.limits.pause(key, reason=reason), create=True)], as_json
-    )
+    print_limits([await runtime.limits.pause(key, reason=reason)], as_json)
 
 
 @app.command()
-def resume(key: Key, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def resume(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """Resume a paused key. Its other limits still apply."""
-    print_limits([with_client(app_name, lambda runtime: runtime.limits.resume(key))], as_json)
+    print_limits([await runtime.limits.resume(key)], as_json)
 
 
 @app.command()
-def clear(key: Key, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def clear(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """Remove an override and restore the limit that the application declares."""
-    print_limits([with_client(app_name, lambda runtime: runtime.limits.clear(key))], as_json)
+    print_limits([await runtime.limits.clear(key)], as_json)
 
 
 def parse_rate(text: str | None) -> tuple[int | None, float | None]:

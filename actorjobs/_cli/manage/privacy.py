@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from actorjobs._admin.privacy import WAIT_SECONDS, PersonalData
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._runtime.runtime import Runtime
 
@@ -26,46 +26,42 @@ Reason = Annotated[str | None, typer.Option(help="A reason for the audit log, su
 
 
 @app.command()
-def find(where: Where, tenant: Tenant = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def find(runtime: Runtime, where: Where, tenant: Tenant = None, as_json: JsonOption = False) -> None:
     """Show where a data subject's data is stored. This scans the whole store."""
-    _print_report(with_client(app_name, lambda runtime: runtime.privacy.find(*where, tenant=tenant)), "Found", as_json)
+    _print_report(await runtime.privacy.find(*where, tenant=tenant), "Found", as_json)
 
 
 @app.command()
-def export(where: Where, tenant: Tenant = None, reason: Reason = None, app_name: AppOption = None) -> None:
+@with_client
+async def export(runtime: Runtime, where: Where, tenant: Tenant = None, reason: Reason = None) -> None:
     """Write a data subject's data to standard output as JSON Lines.
 
     Secrets are not redacted.
     """
-
-    async def work(runtime: Runtime) -> Counter[str]:
-        counts = Counter[str]()
-        async for record in runtime.privacy.export(*where, tenant=tenant, reason=reason):
-            print_json(record)
-            counts[record["kind"]] += 1
-        return counts
-
-    print_error(f"Exported: {_format_counts(with_client(app_name, work))}")
+    counts = Counter[str]()
+    async for record in runtime.privacy.export(*where, tenant=tenant, reason=reason):
+        print_json(record)
+        counts[record["kind"]] += 1
+    print_error(f"Exported: {_format_counts(counts)}")
 
 
 @app.command()
-def erase(
+@with_client
+async def erase(
+    runtime: Runtime,
     where: Where,
     tenant: Tenant = None,
     reason: Reason = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Erase the data. The default is a dry run.")] = False,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for running runs to finish.")] = WAIT_SECONDS,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a data subject's runs and schedules, and redact all other mentions.
 
     Exits with status 1 if any data could not be erased.
     """
-    data = with_client(
-        app_name,
-        lambda runtime: runtime.privacy.erase(*where, confirm=yes, tenant=tenant, reason=reason, wait=wait),
-    )
+    data = await runtime.privacy.erase(*where, confirm=yes, tenant=tenant, reason=reason, wait=wait)
     label = "Partially erased" if yes else "Would erase"
     if data.is_erased:
         label = "Erased"

@@ -8,11 +8,12 @@ from typing import Annotated
 import typer
 
 from actorjobs._admin.runs import Runs
-from actorjobs._cli.confirm import change
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.confirm import change, confirm
+from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.output import print_error, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
+from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
@@ -23,57 +24,58 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The name of the queu
 
 
 @app.command("list")
-def list_queues(app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def list_queues(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List all queues with their waiting and running runs."""
-    _print_queues(with_client(app_name, lambda runtime: runtime.queues.list()), as_json)
+    _print_queues(await runtime.queues.list(), as_json)
 
 
 @app.command()
-def pause(
+@with_creating_client
+async def pause(
+    runtime: Runtime,
     name: Name,
     reason: Annotated[str | None, typer.Option(help="A reason to show in `queues list`.")] = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Pause a queue. Running runs continue, but no new runs start."""
-    _print_queues(
-        [with_client(app_name, lambda runtime: runtime.queues.pause(name, reason=reason), create=True)], as_json
-    )
+    _print_queues([await runtime.queues.pause(name, reason=reason)], as_json)
 
 
 @app.command()
-def resume(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def resume(runtime: Runtime, name: Name, as_json: JsonOption = False) -> None:
     """Resume a paused queue."""
-    _print_queues([with_client(app_name, lambda runtime: runtime.queues.resume(name))], as_json)
+    _print_queues([await runtime.queues.resume(name)], as_json)
 
 
 @app.command()
-def scale(
+@with_creating_client
+async def scale(
+    runtime: Runtime,
     name: Name,
     concurrency: Annotated[
         int | None, typer.Argument(min=1, max=10_000, help="The number of concurrent runs per worker process.")
     ] = None,
     reset: Annotated[bool, typer.Option("--reset", help="Restore the declared concurrency.")] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Override a queue's concurrency in every worker process until it is reset."""
     if (concurrency is None) is not reset:
         raise InvalidOption("Specify either a new concurrency or --reset.")
-    _print_queues(
-        [with_client(app_name, lambda runtime: runtime.queues.scale(name, concurrency), create=True)], as_json
-    )
+    _print_queues([await runtime.queues.scale(name, concurrency)], as_json)
 
 
 @app.command()
-def purge(
+@with_client
+async def purge(
+    runtime: Runtime,
     name: Name,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the waiting runs.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
     half_finished: Annotated[
         bool, typer.Option("--include-half-finished", help="Also delete durable runs that have already started.")
     ] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Delete all waiting runs in a queue, due or not. Running runs continue.
@@ -83,15 +85,13 @@ def purge(
     --include-half-finished.
     """
     waiting = Selection(queue=name, state=sorted(WAITING), dry_run=dry_run, yes=yes)
-    has_journal = None if half_finished or _confirm_half_finished(waiting, app_name) else False
-    change("delete", waiting, Runs.delete, Runs.delete_many, app_name, as_json, has_journal=has_journal)
+    has_journal = None if half_finished or await _confirm_half_finished(runtime, waiting) else False
+    await change(runtime, "delete", waiting, Runs.delete, Runs.delete_many, as_json, has_journal=has_journal)
 
 
-def _confirm_half_finished(waiting: Selection, app_name: str | None) -> bool:
+async def _confirm_half_finished(runtime: Runtime, waiting: Selection) -> bool:
     """Report the selected runs that have a journal, and ask whether to delete them."""
-    count = with_client(
-        app_name, lambda runtime: runtime.runs.delete_many(**waiting.bulk_options(), has_journal=True, dry_run=True)
-    ).matched
+    count = (await runtime.runs.delete_many(**waiting.bulk_options(), has_journal=True, dry_run=True)).matched
     if not count:
         return False
     runs = plural(count, "half-finished durable run")
@@ -99,7 +99,7 @@ def _confirm_half_finished(waiting: Selection, app_name: str | None) -> bool:
     if waiting.yes or waiting.dry_run:
         print_error("Half-finished runs are kept. Pass --include-half-finished to delete them.")
         return False
-    return typer.confirm(f"Include the {runs}?", err=True)
+    return confirm(f"Include the {runs}?")
 
 
 def _print_queues(queues: Sequence[QueueInfo], as_json: bool) -> None:

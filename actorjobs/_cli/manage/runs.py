@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from itertools import groupby
 from typing import Annotated, Any
@@ -16,25 +16,23 @@ from actorjobs._admin.diagnostics.explain import (
     AWAITING_RUN,
     CANCELING,
     SLEEPING,
-    Explanation,
     find_resumptions,
     first_line,
     format_resumptions,
 )
 from actorjobs._admin.filters import parse_time
 from actorjobs._admin.messages import DEFAULT_EXPIRY
+from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView
 from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
-from actorjobs._cli.connection import AppOption, JsonOption, with_client, with_run
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.tail import tail
 from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MessageRecord, RunKey, StepKind, StepRecord, StepState
-from actorjobs._model.logs import LogLine
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
-from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry, redact_runs
-from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
@@ -52,11 +50,12 @@ WIDE_TERMINAL = 120
 
 @app.command("list")
 @selects_runs
-def list_runs(
+@with_client
+async def list_runs(
+    runtime: Runtime,
     where: Filter,
     limit: Annotated[int, typer.Option(min=1, max=1000, help="Show at most this many runs.")] = 20,
     cursor: Annotated[str | None, typer.Option(help="The cursor printed by the previous page.")] = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List runs, newest first.
@@ -64,22 +63,18 @@ def list_runs(
     The "time" column shows when a run is due, started or finished. The "waiting for"
     column shows why a run is not running.
     """
-    criteria = where.criteria()
-
-    async def work(runtime: Runtime) -> tuple[Sequence[Run], Mapping[str, str], str | None]:
-        page = await runtime.runs.list(**criteria, limit=limit, cursor=cursor)
-        return await redact_runs(runtime, page), await runtime.runs.statuses(page), page.cursor
-
-    runs, statuses, next_cursor = with_client(app_name, work)
+    page = await runtime.runs.list(**where.criteria(), limit=limit, cursor=cursor)
+    runs = (await get_admin(runtime).reports.redactors()).redact_runs(page)
+    statuses = await runtime.runs.statuses(page)
     if as_json:
-        print_json({"runs": runs, "statuses": statuses, "cursor": next_cursor})
+        print_json({"runs": runs, "statuses": statuses, "cursor": page.cursor})
         return
     columns = ["run", "job", "state", "failures", "time", "waiting for", "last error"]
     if console().width < WIDE_TERMINAL:
         columns.pop()
     print_table("", columns, [_format_row(run, statuses[run.id])[: len(columns)] for run in runs])
-    if next_cursor is not None:
-        print_line(f"Next page: --cursor {next_cursor}")
+    if page.cursor is not None:
+        print_line(f"Next page: --cursor {page.cursor}")
 
 
 def _awaits_event(run: Run, status: str) -> bool:
@@ -103,32 +98,30 @@ def _format_row(run: Run, status: str) -> Sequence[object]:
 
 
 @app.command()
-def show(
+@with_client
+async def show(
+    runtime: Runtime,
     run_id: RunId,
     limit: Annotated[
         int, typer.Option(min=1, help="Show at most this many steps, and this many messages.")
     ] = MAX_SHOWN_RECORDS,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show a run with its steps, messages, attempts and history."""
-
-    async def work(runtime: Runtime, run_id: str) -> tuple[Run, str, JournalView, Mapping[str, Any], Sequence[Run]]:
-        runs = runtime.runs
-        run = await runs.get(run_id)
-        children = await runs.list(parent=run_id, since=run.inserted_at, limit=MAX_CHILDREN)
-        redactors = await RedactorRegistry(runtime).refresh()
-        steps, messages = await runs.steps(run_id), await runs.messages(run_id)
-        redactor = redactors.for_journal(run, steps, messages)
-        journal = redactors.redact_journal(run, steps, messages, limit)
-        details = {
-            "attempts": [redactor.attempt(attempt) for attempt in await runs.attempts(run_id)],
-            "history": [redactor.entry(entry) for entry in await runs.history(run_id)],
-        }
-        status = (await runs.statuses([run]))[run.id]
-        return redactor.run(run), status, journal, details, await redact_runs(runtime, children)
-
-    run, status, journal, details, children = with_run(app_name, run_id, work)
+    run_id = await runtime.runs.find(run_id)
+    runs = runtime.runs
+    run = await runs.get(run_id)
+    page = await runs.list(parent=run_id, since=run.inserted_at, limit=MAX_CHILDREN)
+    redactors = await get_admin(runtime).reports.redactors()
+    steps, messages = await runs.steps(run_id), await runs.messages(run_id)
+    redactor = redactors.for_journal(run, steps, messages)
+    journal = redactors.redact_journal(run, steps, messages, limit)
+    details: dict[str, Any] = {
+        "attempts": [redactor.attempt(attempt) for attempt in await runs.attempts(run_id)],
+        "history": [redactor.entry(entry) for entry in await runs.history(run_id)],
+    }
+    status = (await runs.statuses([run]))[run.id]
+    run, children = redactor.run(run), redactors.redact_runs(page)
     if as_json:
         steps = [asdict(step) | {"tries": _count_tries(step)} for step in journal.steps]
         print_json({"run": run, "status": status, **journal._asdict(), "steps": steps, **details, "children": children})
@@ -142,25 +135,23 @@ def show(
 
 
 @app.command()
-def logs(
+@with_client
+async def logs(
+    runtime: Runtime,
     run_id: RunId,
     attempt: Annotated[int | None, typer.Option(min=1, help="Show only this attempt.")] = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show the lines that a run has logged, oldest first.
 
     The lines of an attempt are stored when the attempt ends.
     """
-
-    async def work(runtime: Runtime, run_id: str) -> Sequence[LogLine]:
-        runs = runtime.runs
-        lines = await runs.logs(run_id, attempt=attempt)
-        redactors = await RedactorRegistry(runtime).refresh()
-        redactor = redactors.for_journal(await runs.get(run_id), await runs.steps(run_id), await runs.messages(run_id))
-        return redactor.lines(lines)
-
-    lines = with_run(app_name, run_id, work)
+    run_id = await runtime.runs.find(run_id)
+    runs = runtime.runs
+    lines = await runs.logs(run_id, attempt=attempt)
+    redactors = await get_admin(runtime).reports.redactors()
+    redactor = redactors.for_journal(await runs.get(run_id), await runs.steps(run_id), await runs.messages(run_id))
+    lines = redactor.lines(lines)
     if as_json:
         print_json(lines)
         return
@@ -288,17 +279,15 @@ def _format_detail(entry: HistoryEntry) -> str:
 
 
 @app.command()
-def explain(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def explain(runtime: Runtime, run_id: RunId, as_json: JsonOption = False) -> None:
     """Explain why a run is waiting, where it is running, or how it finished."""
-
-    async def work(runtime: Runtime, run_id: str) -> Explanation:
-        explanation = await runtime.runs.explain(run_id)
-        redactor = (await RedactorRegistry(runtime).refresh()).for_run(explanation.run)
-        return replace(
-            explanation, run=redactor.run(explanation.run), reasons=tuple(map(redactor.text, explanation.reasons))
-        )
-
-    explanation = with_run(app_name, run_id, work)
+    run_id = await runtime.runs.find(run_id)
+    explanation = await runtime.runs.explain(run_id)
+    redactor = (await get_admin(runtime).reports.redactors()).for_run(explanation.run)
+    explanation = replace(
+        explanation, run=redactor.run(explanation.run), reasons=tuple(map(redactor.text, explanation.reasons))
+    )
     if as_json:
         print_json(explanation)
         return
@@ -310,7 +299,9 @@ def explain(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = Fal
 
 @app.command()
 @selects_runs
-def cancel(
+@with_client
+async def cancel(
+    runtime: Runtime,
     selection: Selection,
     children: Annotated[
         bool, typer.Option("--children", help="Also cancel the runs that it has dispatched. Requires a run ID.")
@@ -319,7 +310,6 @@ def cancel(
         bool, typer.Option("--force", help="Skip compensation, and release keys that running threads hold.")
     ] = False,
     reason: Reason = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Cancel one run, or all waiting and running runs that match a filter.
@@ -328,17 +318,18 @@ def cancel(
     Canceling a dead letter that holds its Ordered key frees the key.
     """
     options = {"reason": reason, "force": force} | check_single_run_options(selection, children=children or None)
-    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, **options)
+    await change(runtime, "cancel", selection, Runs.cancel, Runs.cancel_many, as_json, **options)
 
 
 @app.command()
 @selects_runs
-def retry(
+@with_client
+async def retry(
+    runtime: Runtime,
     selection: Selection,
     from_step: FromStep = None,
     force: Annotated[bool, typer.Option("--force", help="Assert that nothing before --from-step was undone.")] = False,
     reason: Reason = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Retry one run, or all runs that match a filter.
@@ -346,18 +337,19 @@ def retry(
     Each dead-lettered, canceled or expired run gets one more attempt.
     """
     options = {"reason": reason} | check_single_run_options(selection, from_step=from_step, force=force or None)
-    change("retry", selection, Runs.retry, Runs.retry_many, app_name, as_json, **options)
+    await change(runtime, "retry", selection, Runs.retry, Runs.retry_many, as_json, **options)
 
 
 @app.command()
 @selects_runs
-def replay(
+@with_client
+async def replay(
+    runtime: Runtime,
     selection: Selection,
     delay: Annotated[float | None, typer.Option(help="Delay the new run by this many seconds.")] = None,
     payload: Annotated[str | None, typer.Option(help="Override the payload, as JSON. Requires a run ID.")] = None,
     from_step: FromStep = None,
     reason: Reason = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Replay one run, or all dead letters that match a filter, as new runs."""
@@ -365,7 +357,7 @@ def replay(
     options = {"delay": delay, "reason": reason} | check_single_run_options(
         selection, payload=new_payload, from_step=from_step
     )
-    change("replay", selection, replay_one, Runs.replay_many, app_name, as_json, **options)
+    await change(runtime, "replay", selection, replay_one, Runs.replay_many, as_json, **options)
 
 
 def check_single_run_options(selection: Selection, **options: Any) -> dict[str, Any]:
@@ -384,7 +376,9 @@ async def replay_one(runs: Runs, run_id: str, **options: Any) -> Run:
 
 
 @app.command()
-def send(
+@with_client
+async def send(
+    runtime: Runtime,
     run: Annotated[str, typer.Argument(help="The full or short run ID. With --job, the run's idempotency key.")],
     name: Annotated[str, typer.Argument(help="The name of the message that the handler waits for.")],
     value: Annotated[str, typer.Argument(help="The message, as JSON.")] = "null",
@@ -395,7 +389,6 @@ def send(
         str | None, typer.Option(help="Address the run of this job that has the idempotency key RUN.")
     ] = None,
     tenant: Annotated[str | None, typer.Option(help="The tenant of the run. Requires --job.")] = None,
-    app_name: AppOption = None,
 ) -> None:
     """Send a message to a run. The message is kept until the handler waits for it.
 
@@ -404,22 +397,13 @@ def send(
     message = codec.parse(value)
     if tenant is not None and job is None:
         raise InvalidOption("--tenant requires --job and cannot be used with a run ID.")
-
-    async def work(runtime: Runtime) -> str | None:
-        if job is None:
-            run_id = await runtime.runs.find(run)
-            await runtime.runs.send(run_id, name, message, key=key)
-            return run_id
-        address = RunKey(job=job, key=check_text(run, "The idempotency key", 255), tenant=tenant)
-        aliases: Sequence[str] = ()
-        if runtime.job_names:  # Without an application, the job's name cannot be checked.
-            definition = get_definitions(runtime)[job]
-            address = replace(address, job=definition.name, queue=definition.queue)
-            aliases = tuple(definition.aliases)
-        await runtime.runs.send(address, name, message, key=key)
-        return await get_store(runtime).inbox.find_by_key(address, aliases)
-
-    run_id = with_client(app_name, work)
+    run_id: str | None
+    if job is None:
+        run_id = await runtime.runs.find(run)
+        await runtime.runs.send(run_id, name, message, key=key)
+    else:
+        recipient = RunKey(job=job, key=check_text(run, "The idempotency key", 255), tenant=tenant)
+        run_id = await get_admin(runtime).dispatcher.send_by_key(recipient, name, message, key)
     if run_id is None:
         print_line(f"No run of {job} has this key yet. The message is kept for {plural(DEFAULT_EXPIRY.days, 'day')}.")
     else:
@@ -428,13 +412,14 @@ def send(
 
 @app.command()
 @selects_runs
-def reschedule(
+@with_client
+async def reschedule(
+    runtime: Runtime,
     selection: Selection,
     at: Annotated[
         str | None, typer.Option(help="The new due time (2026-01-31T12:00Z) or a delay from now (5m).")
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="Make the runs due immediately.")] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Change the due time of one waiting run, or of all runs that match a filter.
@@ -444,25 +429,27 @@ def reschedule(
     if (at is None) != now:
         raise InvalidOption("Specify either --now or --at, such as --at 5m.")
     run_at = parse_time("--at", "now" if at is None else at, future=True)
-    change("reschedule", selection, Runs.reschedule, Runs.reschedule_many, app_name, as_json, run_at=run_at)
+    await change(runtime, "reschedule", selection, Runs.reschedule, Runs.reschedule_many, as_json, run_at=run_at)
 
 
 @app.command()
 @selects_runs
-def delete(selection: Selection, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def delete(runtime: Runtime, selection: Selection, as_json: JsonOption = False) -> None:
     """Delete one run and its attempts, or all runs that match a filter.
 
     Without --state, a filter selects only finished runs.
     """
-    change("delete", selection, Runs.delete, Runs.delete_many, app_name, as_json)
+    await change(runtime, "delete", selection, Runs.delete, Runs.delete_many, as_json)
 
 
 @app.command()
-def count(
-    job: Job = None, queue: Queue = None, tenant: Tenant = None, app_name: AppOption = None, as_json: JsonOption = False
+@with_client
+async def count(
+    runtime: Runtime, job: Job = None, queue: Queue = None, tenant: Tenant = None, as_json: JsonOption = False
 ) -> None:
     """Count the runs in each state."""
-    counts = with_client(app_name, lambda runtime: runtime.runs.counts(job=job, queue=queue, tenant=tenant)).states
+    counts = await get_admin(runtime).reports.count_by_state(job=job, queue=queue, tenant=tenant)
     if as_json:
         print_json(dict(counts))
     else:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
 
 from actorjobs._admin.filters import parse_time
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._model.cron import Cron, load_zone
-from actorjobs._runtime.redaction import RedactorRegistry
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import ScheduleInfo
 
 app = typer.Typer(no_args_is_help=True)
@@ -22,15 +21,17 @@ Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The name of the s
 
 
 @app.command("list")
-def list_schedules(app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def list_schedules(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List all schedules with their next and last scheduled times."""
-    _print_schedules(app_name, as_json, lambda runtime: runtime.schedules.list())
+    await _print_schedules(runtime, await runtime.schedules.list(), as_json)
 
 
 @app.command()
-def run(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def run(runtime: Runtime, name: Name, as_json: JsonOption = False) -> None:
     """Dispatch a schedule's job now, without changing its next scheduled time."""
-    handle = with_client(app_name, lambda runtime: runtime.schedules.run_now(name))
+    handle = await runtime.schedules.run_now(name)
     if as_json:
         print_json({"id": handle.id})
     else:
@@ -38,33 +39,36 @@ def run(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> 
 
 
 @app.command()
-def pause(
+@with_client
+async def pause(
+    runtime: Runtime,
     name: Name,
     reason: Annotated[str | None, typer.Option(help="A reason to show in `schedules list`.")] = None,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Pause a schedule. It dispatches no runs until it is resumed."""
-    _print_schedules(app_name, as_json, lambda runtime: _as_list(runtime.schedules.pause(name, reason=reason)))
+    await _print_schedules(runtime, [await runtime.schedules.pause(name, reason=reason)], as_json)
 
 
 @app.command()
-def resume(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_client
+async def resume(runtime: Runtime, name: Name, as_json: JsonOption = False) -> None:
     """Resume a paused schedule, starting with its next scheduled time."""
-    _print_schedules(app_name, as_json, lambda runtime: _as_list(runtime.schedules.resume(name)))
+    await _print_schedules(runtime, [await runtime.schedules.resume(name)], as_json)
 
 
 @app.command()
-def delete(
+@with_client
+async def delete(
+    runtime: Runtime,
     name: Name,
     force: Annotated[
         bool, typer.Option("--force", help="Delete the schedule even if it was declared in code.")
     ] = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a schedule, but keep its runs."""
-    with_client(app_name, lambda runtime: runtime.schedules.delete(name, force=force))
+    await runtime.schedules.delete(name, force=force)
     if as_json:
         print_json({"deleted": name})
     else:
@@ -95,22 +99,11 @@ def next_ticks(
         print_line(f"{tick:%Y-%m-%dT%H:%MZ}  {tick.astimezone(load_zone(tz)):%a %Y-%m-%d %H:%M %Z}")
 
 
-async def _as_list(schedule: Awaitable[ScheduleInfo]) -> Sequence[ScheduleInfo]:
-    return [await schedule]
-
-
-def _print_schedules(
-    app_name: str | None, as_json: bool, fetch: Callable[[Runtime], Awaitable[Sequence[ScheduleInfo]]]
-) -> None:
-    """Print the schedules that `fetch` returns, with secrets redacted from payloads."""
-
-    async def work(runtime: Runtime) -> Sequence[ScheduleInfo]:
-        schedules = await fetch(runtime)
-        redactors = await RedactorRegistry(runtime).refresh()
-        return [redactors.redact_schedule(schedule) for schedule in schedules]
-
+async def _print_schedules(runtime: Runtime, schedules: Sequence[ScheduleInfo], as_json: bool) -> None:
+    """Print schedules, with secrets redacted from their payloads."""
+    redactors = await get_admin(runtime).reports.redactors()
     columns = ("schedule", "job", "tenant", "recurrence", "next", "last", "missed", "status")
-    print_list(with_client(app_name, work), columns, _format_row, as_json)
+    print_list([redactors.redact_schedule(schedule) for schedule in schedules], columns, _format_row, as_json)
 
 
 def _format_row(schedule: ScheduleInfo) -> Sequence[object]:

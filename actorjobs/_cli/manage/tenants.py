@@ -7,18 +7,19 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.operators.tenants import TenantData
 from actorjobs._admin.runs import Runs
-from actorjobs._cli.confirm import change
-from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.confirm import change, confirm, report_result, show_progress
+from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_rate, print_limits
 from actorjobs._cli.output import print_error, print_json, print_line
 from actorjobs._cli.selection import Selection
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.partitions import limit_key
-from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
-from actorjobs._runtime.runtime import Runtime, get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import LimitUsage
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
@@ -31,21 +32,23 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation pr
 
 
 @app.command()
-def pause(
-    name: Name, reason: Reason = None, dry_run: DryRun = False, app_name: AppOption = None, as_json: JsonOption = False
+@with_creating_client
+async def pause(
+    runtime: Runtime, name: Name, reason: Reason = None, dry_run: DryRun = False, as_json: JsonOption = False
 ) -> None:
     """Stop starting a tenant's runs. Running runs continue."""
-    _change_limit(name, app_name, dry_run, as_json, lambda limits, key: limits.pause(key, reason=reason))
+    await _change_limit(runtime, name, dry_run, as_json, lambda limits, key: limits.pause(key, reason=reason))
 
 
 @app.command()
-def limit(
+@with_creating_client
+async def limit(
+    runtime: Runtime,
     name: Name,
     concurrency: Concurrency = None,
     rate: Rate = None,
     reason: Reason = None,
     dry_run: DryRun = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Set a concurrency limit or a rate limit for a tenant."""
@@ -58,129 +61,103 @@ def limit(
     def work(limits: Limits, key: str) -> Awaitable[LimitUsage]:
         return limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
 
-    _change_limit(name, app_name, dry_run, as_json, work)
+    await _change_limit(runtime, name, dry_run, as_json, work)
 
 
 @app.command()
-def resume(name: Name, dry_run: DryRun = False, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+@with_creating_client
+async def resume(runtime: Runtime, name: Name, dry_run: DryRun = False, as_json: JsonOption = False) -> None:
     """Resume a paused tenant. Its limits still apply."""
-    _change_limit(name, app_name, dry_run, as_json, lambda limits, key: limits.resume(key))
+    await _change_limit(runtime, name, dry_run, as_json, lambda limits, key: limits.resume(key))
 
 
 @app.command()
-def cancel(
+@with_client
+async def cancel(
+    runtime: Runtime,
     name: Name,
     reason: Reason = None,
     dry_run: DryRun = False,
     yes: Yes = False,
-    app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Cancel all of a tenant's waiting and running runs."""
     selection = Selection(tenant=name, dry_run=dry_run, yes=yes)
-    change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, reason=reason)
+    await change(runtime, "cancel", selection, Runs.cancel, Runs.cancel_many, as_json, reason=reason)
 
 
 @app.command()
-def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> None:
+@with_client
+async def export(runtime: Runtime, name: Name, dry_run: DryRun = False) -> None:
     """Write a tenant's runs to standard output as JSON Lines.
 
     Each run includes its attempts, steps, messages, history and logs. Messages sent
     to a key that no run has yet follow on their own lines.
     """
     if dry_run:
-        _print_counts(name, app_name, as_json=False)
+        await _print_counts(runtime, name, as_json=False)
         return
-
-    async def work(runtime: Runtime) -> int:
-        count = 0
-        async for record in runtime.runs.export(tenant=name):
-            print_json(record)
-            count += 1
-        after = ""
-        while early := await get_store(runtime).inbox.list_early(name, after):
-            for address, message in early:
-                print_json({"job": address.job, "run_key": address.key, "message": message})
-            after = early[-1][1].id
-        return count
-
-    print_error(f"Exported {plural(with_client(app_name, work), 'run')}.")
+    count = 0
+    async for record in get_admin(runtime).tenants.export(name):
+        print_json(record)
+        count += "run" in record
+    print_error(f"Exported {plural(count, 'run')}.")
 
 
 @app.command()
-def purge(
-    name: Name,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    app_name: AppOption = None,
-    as_json: JsonOption = False,
+@with_client
+async def purge(
+    runtime: Runtime, name: Name, dry_run: DryRun = False, yes: Yes = False, as_json: JsonOption = False
 ) -> None:
     """Delete a tenant's schedules, batches, messages and runs, except running runs.
 
     Payloads, results and history are deleted with the runs. Schedules that are declared
     in code are recreated when the next worker starts.
     """
-    states = sorted(state.value for state in WAITING | TERMINAL)
-    selection = Selection(tenant=name, state=states, dry_run=dry_run, yes=yes)
-
-    async def delete_related(runtime: Runtime) -> str | None:
-        schedules = [schedule.name for schedule in await runtime.schedules.list() if schedule.tenant == name]
-        batches = await get_store(runtime).batches.count(name)
-        summary = f"{plural(len(schedules), 'schedule')} and {plural(batches, 'batch')}"
-        shared = await get_store(runtime).batches.count_shared(name)
-        if shared:
-            summary += f", and {plural(shared, 'unsuccessful run')} from other batches"
-        messages = await get_store(runtime).inbox.count_early(name)
-        if messages:
-            summary += f", and {plural(messages, 'undelivered message')}"
-        has_related = bool(schedules or batches or shared or messages)
-        if has_related and not dry_run:
-            # Delete the batches first. If their runs were deleted first, the batches
-            # would succeed and dispatch their `then` callbacks.
-            if not yes:
-                typer.confirm(f"Delete {summary}?", err=True, abort=True)
-            for schedule in schedules:
-                await runtime.schedules.delete(schedule, force=True)
-            await get_store(runtime).batches.delete_for_tenant(name)
-            await get_session(runtime).admin.audit_writer.record_done(
-                "delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name
-            )
-            if messages:
-                deleted = plural(await get_store(runtime).inbox.delete_early(name), "message")
-                await get_session(runtime).admin.audit_writer.record_done(
-                    "delete", f"{deleted} of tenant {name}", tenant=name
-                )
-        return summary if has_related else None
-
-    summary = with_client(app_name, delete_related)
-    if summary:
-        print_error(f"{'Would delete' if dry_run else 'Deleted'} {summary}.")
-    change("delete", selection, Runs.delete, Runs.delete_many, app_name, as_json)
-    if not dry_run and (running := _count_by_state(name, app_name).get(RunState.RUNNING)):
+    Selection(tenant=name, dry_run=dry_run, yes=yes)  # This rejects an empty name, and a prompt without a terminal.
+    admin = get_admin(runtime)
+    data = await admin.tenants.find(name)
+    others = "" if data.has_only_runs else _describe_other_records(data)
+    result = BulkResult(matched=data.runs)
+    if not dry_run:
+        if not yes:
+            confirm(f"Delete {plural(data.runs, 'run')}{others and ', '}{others}?", abort=True)
+        with show_progress("delete", as_json) as on_progress:
+            result = await admin.tenants.purge(name, on_progress)
+    if others:
+        print_error(f"{'Would delete' if dry_run else 'Deleted'} {others}.")
+    report_result("delete", result, dry_run=dry_run, as_json=as_json)
+    if not dry_run and (running := (await admin.reports.count_by_state(tenant=name))[RunState.RUNNING]):
         print_error(f"Skipped {plural(running, 'running run')}. Use `tenants cancel`, then purge again.")
 
 
-def _change_limit(
+def _describe_other_records(data: TenantData) -> str:
+    summary = f"{plural(len(data.schedules), 'schedule')} and {plural(data.batches, 'batch')}"
+    if data.shared_runs:
+        summary += f", and {plural(data.shared_runs, 'unsuccessful run')} from other batches"
+    if data.messages:
+        summary += f", and {plural(data.messages, 'undelivered message')}"
+    return summary
+
+
+async def _change_limit(
+    runtime: Runtime,
     name: str,
-    app_name: str | None,
     dry_run: bool,
     as_json: bool,
     work: Callable[[Limits, str], Awaitable[LimitUsage]],
 ) -> None:
     if dry_run:
-        _print_counts(name, app_name, as_json)
+        await _print_counts(runtime, name, as_json)
         return
     key = limit_key("tenant", check_tenant(name))
-    print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key), create=True)], as_json)
+    print_limits([await work(runtime.limits, key)], as_json)
 
 
-def _count_by_state(name: str, app_name: str | None) -> dict[str, int]:
-    return dict(with_client(app_name, lambda runtime: runtime.runs.counts(tenant=name)).states)
-
-
-def _print_counts(name: str, app_name: str | None, as_json: bool) -> None:
+async def _print_counts(runtime: Runtime, name: str, as_json: bool) -> None:
     """Print the number of the tenant's runs in each state."""
-    states = {state: count for state, count in _count_by_state(name, app_name).items() if count}
+    counts = await get_admin(runtime).reports.count_by_state(tenant=name)
+    states = {state.value: count for state, count in counts.items() if count}
     if as_json:
         print_json(states)
     else:

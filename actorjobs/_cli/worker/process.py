@@ -27,7 +27,8 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import SESSION_TRUST_SECONDS
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
-from actorjobs._runtime.runtime import Runtime, get_definitions, get_session, get_store
+from actorjobs._runtime.internals import get_session, get_store
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._runtime.session import PoolsFailing
 from actorjobs._support import platform
 from actorjobs._support.subprocesses import stop_subprocesses

@@ -19,8 +19,7 @@ from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.runs import MAX_PAGE_SIZE, dispatch_replay
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
-from actorjobs._runtime.audited_dispatch import dispatch_with_audit
-from actorjobs._runtime.runtime import get_definitions, get_store
+from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
 from actorjobs.errors import InvalidOption, RunNotFound
@@ -219,7 +218,7 @@ async def get_run(ctx: RequestContext) -> Any:
     run_id = ctx.request.path_params["id"]
     run = await ctx.data.run(run_id)
     # Check this after reading the run, because another dispatch may replace the run in between.
-    if may_dispatch and await get_store(ctx.runtime).runs.dispatched_by(run.id) == ctx.user.name:
+    if may_dispatch and await ctx.data.dispatched_by(run) == ctx.user.name:
         return await ctx.redactor.redact_own(run)
     if "view" not in ctx.user.permissions:
         raise RunNotFound(describe_missing_run(run_id))
@@ -279,7 +278,8 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     overrides: Any = {name: value for name, value in options.items() if value is not None}
     envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
     scope.check_dispatch(envelope, get_definitions(ctx.runtime)[body.job].queue)
-    [handle] = await dispatch_with_audit(ctx.runtime, [envelope.model_copy(update={"dispatched_by": ctx.user.name})])
+    envelope = envelope.model_copy(update={"dispatched_by": ctx.user.name})
+    [handle] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 
 

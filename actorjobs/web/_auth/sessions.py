@@ -15,7 +15,8 @@ from typing import Final
 from starlette.requests import Request
 
 from actorjobs._model.principal import Via, acting_as
-from actorjobs._runtime.runtime import Runtime, get_session, get_store
+from actorjobs._runtime.internals import get_store
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.admin.audit import truncate_name
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import Tokens, User, token_mac
@@ -72,9 +73,7 @@ class Sessions:
         if session:
             await get_store(self._runtime).sessions.end(digest)
             with acting_as(session[0] or "unknown", via="dashboard"):
-                await get_session(self._runtime).admin.audit_writer.record_done(
-                    "sign out", f"from {client_address(request)}"
-                )
+                await get_admin(self._runtime).audit_writer.record_done("sign out", f"from {client_address(request)}")
 
 
 class LoginThrottle:

@@ -13,7 +13,6 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
-from actorjobs._runtime.runtime import get_store
 from actorjobs._store.dependencies.batches import callback_batch_ids
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import require_action
@@ -58,7 +57,7 @@ async def list_batches(ctx: RequestContext) -> Response:
 async def show_batch(ctx: RequestContext) -> Response:
     """Render a batch with its flow diagram and its failed runs."""
     batch = await ctx.runtime.batches.get(ctx.request.path_params["id"])
-    flow = await get_store(ctx.runtime).batches.flow(batch.id, MAX_CELLS)
+    flow, children = await ctx.data.batch_contents(batch, max_runs=MAX_CELLS, max_children=MAX_CHILD_BATCHES)
     runs = ctx.runtime.runs
     now = await ctx.data.now()
     counts = Counter((await runs.counts(batch=batch.id)).states)
@@ -66,7 +65,6 @@ async def show_batch(ctx: RequestContext) -> Response:
     for state in FAILED_STATES:
         if counts[state]:
             failed_runs.extend(await runs.list(batch=batch.id, state=state, limit=MAX_FAILED_RUNS))
-    children = await get_store(ctx.runtime).batches.list_children(batch.id, MAX_CHILD_BATCHES)
     members = _build_member_nodes(flow.runs, sum(counts.values()) if children else batch.total)
     members += _build_child_nodes(children)
     stages = [[node] for node in await _load_ancestor_nodes(ctx, batch, flow.runs)]

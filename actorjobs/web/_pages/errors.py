@@ -10,8 +10,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from actorjobs._model.run import Run
-from actorjobs._runtime.runtime import get_store
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.search.error_groups import HALF_AN_HOUR
 from actorjobs._store.search.statistics import bucket_starts
@@ -30,9 +28,7 @@ MAX_RUNS: Final = 20
 async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
     """Return the error groups in the user's scope, with redacted messages."""
     groups = await ctx.data.errors()
-    load = partial(get_store(ctx.runtime).runs.get_each, [group.example for group in groups], omit_large=True)
-    examples = await ctx.state.cache.fresh(f"examples {ctx.scope}", load)
-    redacted = {run.id: run for run in await ctx.redactor.redact(run for run in examples if isinstance(run, Run))}
+    redacted = {run.id: run for run in await ctx.redactor.redact(await ctx.data.examples(groups))}
     return [
         replace(group, error=run.errors[-1])
         for group in groups

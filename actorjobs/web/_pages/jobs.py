@@ -8,8 +8,7 @@ from typing import Any
 
 from starlette.responses import Response
 
-from actorjobs._runtime.audited_dispatch import dispatch_with_audit
-from actorjobs._runtime.runtime import get_definitions, get_store
+from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
@@ -21,9 +20,9 @@ from actorjobs.web._request import RequestContext
 
 async def list_jobs(ctx: RequestContext) -> Response:
     """Render the jobs with their statistics for the last day."""
-    store = get_store(ctx.runtime)
+    workers = await get_admin(ctx.runtime).reports.workers()
     stats = await ctx.data.last_day_stats()
-    worker_jobs = {job for worker in await store.workers.list() if worker.metadata for job in worker.metadata.jobs}
+    worker_jobs = {job for worker in workers if worker.metadata for job in worker.metadata.jobs}
     by_job: defaultdict[str, list[AttemptStats]] = defaultdict(list)
     for bucket in stats:
         by_job[bucket.job].append(bucket)
@@ -69,7 +68,9 @@ async def show_job(ctx: RequestContext) -> Response:
         require(ctx.user, "dispatch")
         try:
             payload = decode_payload(definition, parse_payload(form))
-            [run] = await dispatch_with_audit(ctx.runtime, [ctx.runtime.envelope(definition.name, payload)])
+            [run] = await get_admin(ctx.runtime).dispatcher.dispatch(
+                ctx.runtime, [ctx.runtime.envelope(definition.name, payload)]
+            )
             return ctx.render.redirect(f"/runs/{run.id}")
         except PayloadInvalid as error:
             error_message = str(error)

@@ -11,9 +11,8 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
+from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._model.run import RunState
-from actorjobs._runtime.runtime import get_store
-from actorjobs._runtime.titles import JobLabels
 from actorjobs._store.records import AttemptStats, QueueInfo
 from actorjobs._store.reports import AuditEntry, ErrorGroup, QueueCounts, active_metadata
 from actorjobs._store.search.statistics import MINUTE, bucket_starts
@@ -95,7 +94,7 @@ async def show_overview(ctx: RequestContext) -> Response:
     queue = next((row.name for row in rows if row.name == ctx.query("queue")), None)
     alerts = [alert async for alert in _find_alerts(ctx, rows)]
     minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
-    stats = await _load_hour_stats(ctx)
+    stats = await ctx.data.recent_stats(CHART_MINUTES)
     queue_stats = [bucket for bucket in stats if queue in (None, bucket.queue)]
     succeeded = _sum_by_minute(queue_stats, "succeeded", minutes)
     failed = _sum_by_minute(queue_stats, "failed", minutes)
@@ -127,7 +126,7 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
     settings = {queue.name: queue for queue in await ctx.data.queues()}
     workers = await ctx.data.workers()
     stats: defaultdict[str, list[AttemptStats]] = defaultdict(list)
-    for bucket in await _load_hour_stats(ctx):
+    for bucket in await ctx.data.recent_stats(CHART_MINUTES):
         stats[bucket.queue].append(bucket)
     minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
     rows: list[QueueRow] = []
@@ -153,16 +152,6 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
     return rows
 
 
-async def _load_hour_stats(ctx: RequestContext) -> Sequence[AttemptStats]:
-    """Return the last hour's attempt counts by minute, queue and job."""
-    store = get_store(ctx.runtime)
-
-    async def load() -> Sequence[AttemptStats]:
-        return await store.statistics.since(await store.now() - timedelta(minutes=CHART_MINUTES - 1), MINUTE)
-
-    return await ctx.state.cache.fresh("minutes", load)
-
-
 def _sum_by_minute(stats: Sequence[AttemptStats], field: str, minutes: Sequence[datetime]) -> list[int]:
     totals: defaultdict[datetime | None, int] = defaultdict(int)
     for bucket in stats:
@@ -185,8 +174,7 @@ async def _load_backlog_series(
     A minute without a sample repeats the previous value. Samples are missing when no
     worker was active or the backlog was very large.
     """
-    store = get_store(ctx.runtime)
-    samples = await ctx.state.cache.fresh("waiting", lambda: store.statistics.waiting(minutes[0]))
+    samples = await ctx.data.waiting_samples(minutes[0])
     overall = {sample.at: sample.waiting for sample in samples if not sample.queue}
     selected = {sample.at: sample.waiting for sample in samples if sample.queue == queue} if queue else overall
     series: list[int] = []
@@ -205,7 +193,7 @@ async def _load_annotations(
     past_tense = {"pause": "paused", "resume": "resumed"}
     events = [
         (entry.at, f"{entry.principal} {past_tense[entry.action]} {entry.target.removeprefix('queue ')}")
-        for entry in await _load_pause_entries(ctx)
+        for entry in await ctx.data.pause_entries()
         if entry.action in past_tense and (not queue or entry.target == f"queue {queue}")
     ]
     if queue is None:
@@ -213,13 +201,6 @@ async def _load_annotations(
         events += [(batch.created_at, f"batch {batch.name}") for batch in batches if batch.total >= LARGE_BATCH_SIZE]
     annotations = [(int((at - minutes[0]).total_seconds() // MINUTE), text) for at, text in events if at >= minutes[0]]
     return sorted(annotations)[-MAX_ANNOTATIONS:]
-
-
-async def _load_pause_entries(ctx: RequestContext) -> Sequence[AuditEntry]:
-    """Return the latest audit entries for pauses and resumes."""
-    return await ctx.state.cache.fresh(
-        "pauses", lambda: get_store(ctx.runtime).audit.list(200, actions=("pause", "resume"))
-    )
 
 
 async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[tuple[RunState, int, str]]:
@@ -247,7 +228,7 @@ async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[t
 
 async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIterator[Alert]:
     """Yield the issues that need attention, most urgent first."""
-    pauses = await _load_pause_entries(ctx)
+    pauses = await ctx.data.pause_entries()
     for row in rows:
         if not row.slots and (row.counts.ready or row.counts.unrecorded) and not row.is_paused:
             yield Alert(
@@ -261,7 +242,9 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
         if row.is_paused:
             yield _build_paused_queue_alert(row, pauses, ctx)
     labels = await ctx.data.job_labels()
-    for alert in _build_dead_letter_alerts(ctx, labels, await load_error_groups(ctx), await _load_hour_stats(ctx)):
+    for alert in _build_dead_letter_alerts(
+        ctx, labels, await load_error_groups(ctx), await ctx.data.recent_stats(CHART_MINUTES)
+    ):
         yield alert
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:

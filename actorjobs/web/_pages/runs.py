@@ -12,14 +12,19 @@ from typing import Final
 
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, CANCELING, LAST_ERROR, SLEEPING
+from actorjobs._admin.diagnostics.explain import (
+    AWAITING_MESSAGE,
+    CANCELING,
+    RECOVERY_HINT,
+    SLEEPING,
+    describe_last_error,
+)
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
-from actorjobs._model.journal import Recovery
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
-from actorjobs._runtime.runtime import get_definitions, get_session, get_store
+from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
@@ -218,19 +223,17 @@ async def show_run(ctx: RequestContext) -> Response:
     redacted = await asyncio.to_thread(redactor.run, run) if can_read else (await ctx.redactor.redact([run]))[0]
     errors = _match_errors(attempts, redacted)
     attempts = [replace(attempt, error=error) for attempt, error in zip(attempts, errors, strict=True)]
-    # Skip the reasons that suggest CLI commands, and the last error, which has its own panel.
-    reasons = [
-        redactor.text(reason) for reason in explanation.reasons if can_read and not reason.startswith(("`", LAST_ERROR))
-    ]
+    # Skip the reason that suggests CLI commands, and the last error, which has its own panel.
+    skipped = {RECOVERY_HINT, *describe_last_error(explanation.run)}
+    reasons = [redactor.text(reason) for reason in explanation.reasons if can_read and reason not in skipped]
     open_entries = find_open_entries(run, steps)
     awaited = find_awaited_messages(open_entries)
     resumptions = find_resumptions(attempts)
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
-    # The secrets of earlier generations are gone, so their values cannot be redacted.
-    stream = await get_store(ctx.runtime).streams.entries(run.id, current=True) if can_read else []
-    recovery = await get_store(ctx.runtime).journal.recovery(run.id) if steps or run.parent else Recovery()
+    stream = await ctx.data.stream(run) if can_read else []
+    recovery = await ctx.data.recovery(run, has_journal=bool(steps))
     is_possible = {"retry": recovery.can_retry, "replay": recovery.can_replay}
     labels = await ctx.data.job_labels()
     return await ctx.render.page(
@@ -266,7 +269,7 @@ async def _list_actions(ctx: RequestContext, run: Run) -> list[str]:
     """Return the user's actions for a run. A dead letter that holds a key can be canceled."""
     allowed = allowed_actions(ctx.user, run.state)
     may_dismiss = run.state is RunState.DEAD_LETTERED and "cancel" in allowed_actions(ctx.user)
-    if may_dismiss and (await get_store(ctx.runtime).limits.order_status(run.id)).is_holding:
+    if may_dismiss and await ctx.data.holds_key(run):
         allowed.append("cancel")
     return allowed
 
@@ -432,8 +435,7 @@ async def stop_operation(ctx: RequestContext) -> Response:
     """Request that a bulk operation stop."""
     operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
     actions.require_action(ctx, operation.action)
-    await get_store(ctx.runtime).operations.stop(operation.id, ctx.user.name)
-    await get_session(ctx.runtime).admin.audit_writer.record_done("stop", f"{operation.action} of {operation.target}")
+    await get_admin(ctx.runtime).operations.stop(operation)
     return ctx.render.redirect(f"/operations/{operation.id}")
 
 

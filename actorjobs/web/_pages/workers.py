@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.explain import MAX_RUNNING, load_workers
+from actorjobs._admin.diagnostics.explain import MAX_RUNNING
 from actorjobs._model.run import Run, RunState
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.runtime import get_admin
 from actorjobs.web._request import RequestContext
 
 
@@ -15,6 +15,6 @@ async def list_workers(ctx: RequestContext) -> Response:
     running: dict[str | None, list[Run]] = {}
     for run in await ctx.runtime.runs.list(state=RunState.RUNNING, limit=MAX_RUNNING):
         running.setdefault(run.claimed_by, []).append(run)
-    workers = await load_workers(get_store(ctx.runtime), await ctx.data.now())
+    workers = await get_admin(ctx.runtime).reports.workers()
     ordered = sorted(workers, key=lambda worker: (worker.is_dead, worker.host, worker.id))
     return await ctx.render.page("workers.html", workers=ordered, running=running)

@@ -9,11 +9,11 @@ from typing import Any, Final, cast
 
 import orjson
 
+from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
-from actorjobs._runtime.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, require

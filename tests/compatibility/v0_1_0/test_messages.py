@@ -13,7 +13,7 @@ from pamqp.commands import Basic
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq.intake import read_job_message
 from actorjobs._runtime.external.recorder import JobRecorder
-from actorjobs._runtime.runtime import get_session
+from actorjobs._runtime.internals import get_session
 from tests.compatibility.v0_1_0 import jobs
 
 MESSAGES = json.loads(Path(__file__).with_name("messages.json").read_text(encoding="utf-8"))

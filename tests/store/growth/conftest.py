@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 

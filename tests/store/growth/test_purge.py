@@ -11,7 +11,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.run import RunState
-from actorjobs._runtime.runtime import get_store
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.purge import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Purger
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schema.tables import audit_log, backlog, batches, dependencies, limit_keys, runs, streams

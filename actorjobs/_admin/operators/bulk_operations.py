@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from actorjobs._admin.bulk import BulkResult
-from actorjobs._runtime.runtime import Runtime, get_store
+from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.bulk import MAX_REPORTED_FAILURES, BulkResult, OnProgress
+from actorjobs._engine.services import Services
+from actorjobs._model.principal import principal_name
+from actorjobs._model.run import Run
+from actorjobs._store.reports import Operation
 from actorjobs._support.text import plural
 from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import ActorJobsError
-from actorjobs.web._auth.scope import Scope
 
 PROGRESS_INTERVAL: Final = 1.0
 
-Work: TypeAlias = Callable[[Callable[[int, int], object]], Awaitable[BulkResult]]
+Work: TypeAlias = Callable[[OnProgress], Awaitable[BulkResult]]
 """A function that changes runs and reports `(processed, total)` to a callback."""
 
 
@@ -26,20 +29,49 @@ class Operations:
     Every operation is recorded in the store, so any process can show or stop it.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, services: Services, audit: AuditWriter) -> None:
+        self._store = services.store
+        self._audit = audit
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def start(self, action: str, target: str, scope: Scope, work: Work) -> int:
+    async def start(self, action: str, target: str, scope: str, work: Work) -> int:
         """Start an operation and return its ID in `store.operations`."""
-        operation_id = await get_store(self._runtime).operations.begin(action, target, scope=repr(scope))
+        operation_id = await self._store.operations.begin(action, target, scope=scope)
         task = start_task(self._run(operation_id, work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return operation_id
 
+    async def stop(self, operation: Operation) -> None:
+        """Request that an operation stop, in whichever process it runs."""
+        await self._store.operations.stop(operation.id, principal_name() or "code")
+        await self._audit.record_done("stop", f"{operation.action} of {operation.target}")
+
+    async def apply_to_selected(
+        self, action: str, run_ids: Sequence[str], apply: Callable[[str], Awaitable[object]], on_progress: OnProgress
+    ) -> BulkResult:
+        """Apply an action to each run, in the order of their positions in `Ordered` keys."""
+        eligible = await self._store.runs.sort_by_position(run_ids)
+        if action == "replay":
+            # Skip runs that were already replayed, so that their work is not done twice.
+            selected = await self._store.runs.get_each(eligible)
+            eligible = [run.id for run in selected if isinstance(run, Run) and run.replayed_as is None]
+        failed: list[tuple[str, str]] = []
+        for processed, run_id in enumerate(eligible, start=1):
+            try:
+                await apply(run_id)
+            except ActorJobsError as error:
+                failed.append((run_id, str(error)))
+            on_progress(processed, len(eligible))
+        return BulkResult(
+            matched=len(eligible),
+            done=len(eligible) - len(failed),
+            skipped=len(run_ids) - len(eligible),
+            failed=tuple(failed[:MAX_REPORTED_FAILURES]),
+        )
+
     async def _run(self, operation_id: int, work: Work) -> None:
-        operations = get_store(self._runtime).operations
+        operations = self._store.operations
         processed = 0
         total = 0
         stopped_by = None

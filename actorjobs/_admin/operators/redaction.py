@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
 from actorjobs._codec.redaction import Redactor, is_secret_name
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
-from actorjobs._runtime.runtime import Runtime, get_definitions, get_store
 from actorjobs._store.reports import ScheduleInfo, WorkerInfo
 from actorjobs.errors import InvalidOption
 
@@ -38,14 +38,9 @@ class RedactorRegistry:
     marks it as secret.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, definitions: Mapping[str, Definition]) -> None:
+        self._definitions = definitions
         self._worker_fields: dict[str, frozenset[str]] = {}
-
-    async def refresh(self) -> RedactorRegistry:
-        """Load the workers' metadata from the store and return this registry."""
-        self.update(await get_store(self._runtime).workers.list())
-        return self
 
     def update(self, workers: Sequence[WorkerInfo]) -> None:
         """Add the secret fields that the workers report."""
@@ -75,6 +70,10 @@ class RedactorRegistry:
     def for_job(self, job: str, *contents: Any) -> Redactor:
         """Return a redactor for the secrets in `contents`."""
         return Redactor(self._secret_fields(job), *contents)
+
+    def redact_runs(self, runs: Iterable[Run]) -> list[Run]:
+        """Return the runs with their secrets redacted."""
+        return [self.for_run(run).run(run) for run in runs]
 
     def redact_schedule(self, schedule: ScheduleInfo) -> ScheduleInfo:
         """Redact the secrets in a schedule's payload."""
@@ -143,7 +142,7 @@ class RedactorRegistry:
         A message that was sent as plain JSON has no secret fields of its own.
         """
         fields = defaultdict[str, set[str]](set)
-        definition = get_definitions(self._runtime).get(job)
+        definition = self._definitions.get(job)
         for name, codec in definition.messages.items() if definition is not None else ():
             fields[name].update(codec.secret_names, no_repr_fields(codec.annotation))
         for step in steps:
@@ -152,13 +151,13 @@ class RedactorRegistry:
         return fields
 
     def _secret_fields(self, job: str) -> frozenset[str] | None:
-        definition = get_definitions(self._runtime).get(job)
+        definition = self._definitions.get(job)
         names = self._worker_fields.get(job)
         return names if definition is None else definition.hidden_fields | (names or frozenset())
 
     @property
     def _jobs(self) -> set[str]:
-        definitions = get_definitions(self._runtime).values()
+        definitions = self._definitions.values()
         return {
             *self._worker_fields,
             *(name for definition in definitions for name in (definition.name, *definition.aliases)),
@@ -184,9 +183,3 @@ def _select(records: Sequence[T], limit: int, has_priority: Callable[[T], bool])
     """Return the last `limit` records, keeping those that have priority if possible."""
     ranked = sorted(range(len(records)), key=lambda index: has_priority(records[index]))
     return [records[index] for index in sorted(ranked[-limit:])]
-
-
-async def redact_runs(runtime: Runtime, runs: Iterable[Run]) -> list[Run]:
-    """Return the runs with their secrets redacted."""
-    redactors = await RedactorRegistry(runtime).refresh()
-    return [redactors.for_run(run).run(run) for run in runs]

@@ -1,0 +1,1 @@
+"""The private part of the admin API, which the CLI and the dashboard use."""

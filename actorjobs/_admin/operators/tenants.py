@@ -1,0 +1,85 @@
+"""Export and purge all data of one tenant."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.bulk import BulkResult, OnProgress
+from actorjobs._admin.runs import Runs
+from actorjobs._admin.schedules import Schedules
+from actorjobs._engine.services import Services
+from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._support.text import plural
+
+_DELETABLE = sorted(WAITING | TERMINAL)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TenantData:
+    """The records that a purge deletes.
+
+    Attributes:
+        runs: The number of runs that are not running.
+        schedules: The names of the schedules.
+        batches: The number of batches.
+        shared_runs: The number of unsuccessful runs in batches of other tenants.
+        messages: The number of messages for keys that no run has yet.
+    """
+
+    runs: int
+    schedules: Sequence[str]
+    batches: int
+    shared_runs: int
+    messages: int
+
+    @property
+    def has_only_runs(self) -> bool:
+        return not (self.schedules or self.batches or self.shared_runs or self.messages)
+
+
+class Tenants:
+    """The operations that span all kinds of a tenant's records."""
+
+    def __init__(self, services: Services, audit: AuditWriter, runs: Runs, schedules: Schedules) -> None:
+        self._store = services.store
+        self._audit = audit
+        self._runs = runs
+        self._schedules = schedules
+
+    async def export(self, tenant: str) -> AsyncIterator[dict[str, Any]]:
+        """Yield the records of `Runs.export`, then the messages for keys that no run has yet."""
+        async for record in self._runs.export(tenant=tenant):
+            yield record
+        after = ""
+        while early := await self._store.inbox.list_early(tenant, after):
+            for recipient, message in early:
+                yield {"job": recipient.job, "run_key": recipient.key, "message": message}
+            after = early[-1][1].id
+
+    async def find(self, tenant: str) -> TenantData:
+        """Find the records that `purge` would delete."""
+        return TenantData(
+            runs=(await self._runs.delete_many(tenant=tenant, state=_DELETABLE, dry_run=True)).matched,
+            schedules=[schedule.name for schedule in await self._schedules.list() if schedule.tenant == tenant],
+            batches=await self._store.batches.count(tenant),
+            shared_runs=await self._store.batches.count_shared(tenant),
+            messages=await self._store.inbox.count_early(tenant),
+        )
+
+    async def purge(self, tenant: str, on_progress: OnProgress | None) -> BulkResult:
+        """Delete everything except running runs, and return the result for the runs."""
+        data = await self.find(tenant)
+        for schedule in data.schedules:
+            await self._schedules.delete(schedule, force=True)
+        if not data.has_only_runs:
+            # If their runs were deleted first, the batches would succeed and dispatch their `then` callbacks.
+            await self._store.batches.delete_for_tenant(tenant)
+            batches = plural(data.batches, "batch")
+            await self._audit.record_done("delete", f"{batches} of tenant {tenant}", tenant=tenant)
+        if data.messages:
+            messages = plural(await self._store.inbox.delete_early(tenant), "message")
+            await self._audit.record_done("delete", f"{messages} of tenant {tenant}", tenant=tenant)
+        return await self._runs.delete_many(tenant=tenant, state=_DELETABLE, on_progress=on_progress)
