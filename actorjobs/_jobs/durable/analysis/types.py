@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from actorjobs._codec import TypeCodec, encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.durable.analysis.source import Source, read_handler, walk_body
-from actorjobs._jobs.durable.values import return_codec, type_codec
+from actorjobs._jobs.durable.values import message_codec, return_codec, type_codec
 from actorjobs._model.journal import StepKind, StepRecord, StepState
 from actorjobs.errors import ResultInvalid
 
@@ -97,9 +97,9 @@ class StepTypes:
 
     def _add_message(self, source: Source, name: ast.expr, kind: ast.expr | None = None) -> None:
         if kind is not None and not (isinstance(kind, ast.Constant) and kind.value is None):
-            _add(self._messages, name, lambda: type_codec(source.evaluate(kind)))
+            _add(self._messages, name, lambda: message_codec(source.evaluate(kind)))
         elif not self._declared:
-            _add(self._messages, name, lambda: type_codec(Any))
+            _add(self._messages, name, lambda: message_codec(Any))
 
 
 def _add(codecs: _Codecs, name: ast.expr, get_codec: Callable[[], TypeCodec]) -> None:
