@@ -218,7 +218,7 @@ class RunningAttempt:
         self._is_isolated = isolated
         self.survives_lease = (definition.on_lease_loss or on_lease_loss) == "continue"
         if not definition.is_durable:  # Its supervisor applies the timeout to each step.
-            self._timeout = definition.timeout if self.claim.timeout is None else self.claim.timeout
+            self._timeout = definition.timeout_for(self.claim)
 
     async def call(self, work: Coroutine[Any, Any, CallResult], variables: Context) -> CallResult:
         """Run the handler in its own task, and wait until it finishes or is abandoned.

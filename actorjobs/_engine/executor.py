@@ -14,8 +14,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
-import orjson
-
 from actorjobs import _codec as codec
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._codec.redaction import Redactor
@@ -29,7 +27,7 @@ from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import override_retry, sole_error
+from actorjobs._model.retry import sole_error
 from actorjobs._model.run import Attempt, CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs._store.store import Store
 from actorjobs.errors import (
@@ -187,16 +185,13 @@ class Executor:
         """Turn the error that the handler raised into the result of the attempt."""
         claim = attempt.claim
         slot = attempt.slot
-        retry = definition.retry
         if slot.actor is not None and attempt.ctx.cancel_reason is not None:
             # A canceled handler may leave a response pending on its actor's connection, or still be using the actor.
             slot.needs_restart |= slot.actor.restart_on_cancel or isinstance(error, IgnoredCancellation)
         is_restart = isinstance(sole_error(error), RestartActor)
-        if claim.retry is not None:
-            retry = override_retry(retry, orjson.loads(claim.retry))
         internals = ContextInternals(attempt.ctx)
         budget = RetryBudget(
-            retry=retry,
+            retry=definition.retry_for(claim),
             backoff_override=lambda failures, error: definition.backoff_override(
                 failures, error, claim.constructor_args
             ),

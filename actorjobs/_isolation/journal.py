@@ -11,14 +11,12 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import cache
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import orjson
-from pydantic import TypeAdapter
 
 from actorjobs._codec import truncate_error
-from actorjobs._isolation.messages import Message
+from actorjobs._isolation.messages import Message, from_json, to_json
 from actorjobs._isolation.protocol import decode_result_message, encode_result_message
 from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
@@ -31,8 +29,6 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, ProcessDied
-
-T = TypeVar("T")
 
 PAGE_LENGTH = 2 * 1024 * 1024
 """The number of characters after which a response takes no more entries."""
@@ -93,13 +89,13 @@ class PipeJournal:
         entries: list[Entry] = []
         while True:
             response = await self._request("load", offset=len(entries))
-            page = _decode(Snapshot, response["page"])
+            page = from_json(Snapshot, response["page"])
             entries += page.entries
             if response["is_last"]:
                 return page._replace(entries=entries)
 
     async def save(self, entry: Entry) -> bool:
-        return bool(await self._request("save", entry=_encode(entry)))
+        return bool(await self._request("save", entry=to_json(entry)))
 
     async def save_in(self, entry: Entry, tx: Transaction) -> bool:
         raise InvalidOption("record_step_in() is not supported in a child process. Remove isolation= from the job.")
@@ -115,11 +111,11 @@ class PipeJournal:
         return True
 
     async def wait(self, wait: Wait) -> WaitResult | None:
-        result = await self._request("wait", wait=_encode(wait))
-        return None if result is None else _decode(WaitResult, result)
+        result = await self._request("wait", wait=to_json(wait))
+        return None if result is None else from_json(WaitResult, result)
 
     async def reject(self, entry: Entry, reason: str) -> bool:
-        return bool(await self._request("reject", entry=_encode(entry), reason=reason))
+        return bool(await self._request("reject", entry=to_json(entry), reason=reason))
 
     async def poll(self) -> Sequence[str]:
         return list(await self._request("poll"))
@@ -181,7 +177,7 @@ class JournalServer:
             case "load":
                 return await self._load(request["offset"])
             case "save":
-                entry = _decode(Entry, request["entry"])
+                entry = from_json(Entry, request["entry"])
                 self._mirror(entry)
                 if entry.state != PENDING or entry.due_at is not None:  # Anything else is a checkpoint.
                     self._tries.pop(entry.name, None)
@@ -193,13 +189,13 @@ class JournalServer:
                 self._tries[crash.entry.name] = crash, backend.now()
                 return None
             case "wait":
-                result = await backend.wait(_decode(Wait, request["wait"]))
+                result = await backend.wait(from_json(Wait, request["wait"]))
                 if result is None:
                     return None
                 self._mirror(result.entry)
-                return _encode(result)
+                return to_json(result)
             case "reject":
-                return await backend.reject(_decode(Entry, request["entry"]), request["reason"])
+                return await backend.reject(from_json(Entry, request["entry"]), request["reason"])
             case "poll":
                 return await backend.poll()
             case "watch":
@@ -249,32 +245,18 @@ class JournalServer:
             if length > PAGE_LENGTH:
                 break
         is_last = offset + len(page) == len(self._snapshot.entries)
-        return {"page": _encode(self._snapshot._replace(entries=page)), "is_last": is_last}
+        return {"page": to_json(self._snapshot._replace(entries=page)), "is_last": is_last}
 
 
 def _encode_expiry(expiry: Expiry) -> Message:
-    return {"entry": _encode(expiry.entry), "result": encode_result_message(expiry.result)}
+    return {"entry": to_json(expiry.entry), "result": encode_result_message(expiry.result)}
 
 
 def _decode_expiry(request: Message) -> Expiry:
-    return Expiry(_decode(Entry, request["entry"]), decode_result_message(request["result"]))
+    return Expiry(from_json(Entry, request["entry"]), decode_result_message(request["result"]))
 
 
 def _postpone(expiry: Expiry, seconds: float) -> Expiry:
     """Start the backoff at the end of the try. The child computed it when the try started."""
     due_at = expiry.entry.due_at and expiry.entry.due_at + timedelta(seconds=seconds)
     return expiry._replace(entry=expiry.entry._replace(due_at=due_at))
-
-
-def _encode(value: Any) -> Any:
-    return _adapter(value.__class__).dump_python(value, mode="json")
-
-
-def _decode(kind: type[T], value: Any) -> T:
-    decoded: T = _adapter(kind).validate_python(value)  # type: ignore[arg-type]
-    return decoded
-
-
-@cache
-def _adapter(kind: type) -> TypeAdapter[Any]:
-    return TypeAdapter(kind)

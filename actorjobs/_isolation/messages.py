@@ -8,12 +8,16 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias, cast
+from functools import cache
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import orjson
+from pydantic import TypeAdapter
 
 from actorjobs import errors
 from actorjobs.errors import ActorJobsError
+
+T = TypeVar("T")
 
 Message: TypeAlias = dict[str, Any]
 """A JSON object whose `kind` key holds the kind of message."""
@@ -64,6 +68,22 @@ async def read(reader: asyncio.StreamReader) -> Message:
     """
     size = read_size(await reader.readexactly(HEADER.size))
     return unpack(await reader.readexactly(size))
+
+
+def to_json(value: Any) -> Any:
+    """Convert a record, such as a `Run`, to a JSON value."""
+    return _adapter(value.__class__).dump_python(value, mode="json")
+
+
+def from_json(kind: type[T], value: Any) -> T:
+    """Convert a JSON value back to a record."""
+    decoded: T = _adapter(kind).validate_python(value)  # type: ignore[arg-type]
+    return decoded
+
+
+@cache
+def _adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
 
 
 def encode_error(error: BaseException) -> Message:

@@ -5,106 +5,47 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, replace
-from datetime import datetime
 from typing import Any
 
-import orjson
-
 from actorjobs import _codec as codec
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
-from actorjobs._jobs.context import AttemptBackend, ContextInternals, JobContext
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.dispatch.batch import Batch, BatchDispatcher
-from actorjobs._jobs.durable.context import DurableContext
-from actorjobs._jobs.logs import LogSink
-from actorjobs._jobs.options.queue import Actor
-from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import Outcome
 
-_CONTEXT_FIELDS = (
-    "run_id",
-    "job",
-    "queue",
-    "attempt",
-    "failures",
-    "max_attempts",
-    "tenant",
-    "traceparent",
-    "_idempotency_key",
-    "_original_job",
-    "_has_stream",
-)
-
 
 def encode_attempt_message(
-    definition: Definition,
-    claim: Claim,
-    ctx: JobContext[Any],
-    *,
-    jitter: float,
-    retrying_since: datetime,
-    deadline_start: datetime,
-    trace: Mapping[str, str] | None = None,
+    definition: Definition, attempt: RunningAttempt, *, jitter: float, trace: Mapping[str, str] | None
 ) -> Message:
     """Build the message with everything that a child needs for one attempt.
 
     `jitter` is the random number for the retry delay. `trace` is the parent context for
     the child's spans, or `None` if tracing is off.
     """
-    retry = definition.retry if claim.retry is None else override_retry(definition.retry, orjson.loads(claim.retry))
-    keep_logs = ContextInternals(ctx).keep_logs
+    claim, ctx = attempt.claim, attempt.ctx
+    internals = ContextInternals(ctx)
     return {
         "kind": "run",
         "script": definition.script,
-        "payload": claim.payload,
-        "version": claim.version,
-        "constructor_args": claim.constructor_args,
-        "context": {name: getattr(ctx, name) for name in _CONTEXT_FIELDS},
+        # The child's definition lacks the runtime's defaults, and middleware may have started a stream.
+        "claim": replace(claim, timeout=definition.timeout_for(claim), has_stream=internals.has_stream, followers=()),
+        "traceparent": ctx.traceparent,
+        "original_job": internals.original_job,
         "deadline": None if ctx.deadline is None else ctx.deadline.isoformat(),
-        "meta": claim.meta,
-        "checkpoint": claim.checkpoint,
-        "retry": replace(retry, on=None, never=()).to_json(),
+        "retry": replace(definition.retry_for(claim), on=None, never=()).to_json(),
         "exception_paths": exception_paths(definition),
-        "claimed_at": claim.claimed_at.isoformat(),
-        "retrying_since": retrying_since.isoformat(),
-        "deadline_start": deadline_start.isoformat(),
-        "is_replay": claim.replay_of is not None,
-        "timeout": definition.timeout if claim.timeout is None else claim.timeout,
+        "retrying_since": attempt.retrying_since.isoformat(),
+        "deadline_start": attempt.deadline_start.isoformat(),
         "jitter": jitter,
-        "keep_logs": None if keep_logs is None else keep_logs._asdict(),
+        "keep_logs": None if internals.keep_logs is None else internals.keep_logs._asdict(),
         "trace": trace,
         "batch": None if ctx.batch is None else ctx.batch.id,
     }
-
-
-def build_context(
-    message: Message,
-    definition: Definition,
-    *,
-    app: Any,
-    actor: Actor | None,
-    backend: AttemptBackend,
-    dispatcher: BatchDispatcher,
-    log_sink: LogSink | None,
-) -> JobContext[Any]:
-    """Build the handler's context in the child process."""
-    deadline = message["deadline"]
-    return (DurableContext if definition.is_durable else JobContext)(
-        **message["context"],
-        deadline=None if deadline is None else datetime.fromisoformat(deadline),
-        app=app,
-        _actor=actor,
-        _backend=backend,
-        _log_sink=log_sink,
-        _meta=message["meta"],
-        _checkpoint=message["checkpoint"],
-        _max_size=definition.max_size,
-        batch=None if message["batch"] is None else Batch(message["batch"], dispatcher),
-    )
 
 
 def decode_retry(message: Message, definition: Definition) -> Retry:

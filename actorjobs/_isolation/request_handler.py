@@ -7,20 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
-from functools import cache
 from typing import Any
-
-from pydantic import TypeAdapter
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._isolation.journal import JournalServer
-from actorjobs._isolation.messages import Message
+from actorjobs._isolation.messages import Message, to_json
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._jobs.logs import RawLine
-from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
+from actorjobs._model.run import Envelope, RunState
 from actorjobs._model.streams import Source
 from actorjobs.errors import ProcessDied
 from actorjobs.telemetry._tracing.tracer import Tracer
@@ -101,50 +98,23 @@ class RequestHandler:
                     accepted = await self._dispatcher._accept_many(envelopes)
                 return [{"run_id": result.run_id, "existing": result.existing} for result in accepted]
             case "batch":
-                return _batch_adapter().dump_python(
-                    await self._dispatcher.batches.get(request["batch_id"]), mode="json"
-                )
+                return to_json(await self._dispatcher.batches.get(request["batch_id"]))
             case "page":
                 page, cursor = await self._dispatcher.batches._page(
                     request["batch_id"], RunState(request["state"]), limit=request["limit"], cursor=request["cursor"]
                 )
-                return {"runs": [encode_run(run) for run in page], "cursor": cursor}
+                return {"runs": [to_json(run) for run in page], "cursor": cursor}
             case "get":
-                return encode_run(await self._dispatcher.runs.get(request["run_id"]))
+                return to_json(await self._dispatcher.runs.get(request["run_id"]))
             case "get_progress":
                 return await self._dispatcher.runs.progress(request["run_id"])
             case "wait":
-                return encode_run(await self._dispatcher.runs.wait(request["run_id"], request["timeout"]))
+                return to_json(await self._dispatcher.runs.wait(request["run_id"], request["timeout"]))
             case "cancel":
                 options = {name: request[name] for name in ("reason", "children", "force")}
-                return encode_run(await self._dispatcher.runs.cancel(request["run_id"], **options))
+                return to_json(await self._dispatcher.runs.cancel(request["run_id"], **options))
             case "replay":
                 runs = self._dispatcher.runs
                 return await runs._replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
             case _:
                 raise KeyError(request["method"])
-
-
-def encode_run(run: Run) -> Any:
-    """Serialize a run as a JSON value."""
-    return _run_adapter().dump_python(run, mode="json")
-
-
-def decode_run(value: Any) -> Run:
-    """Deserialize the output of `encode_run`."""
-    return _run_adapter().validate_python(value)
-
-
-def decode_batch(value: Any) -> BatchInfo:
-    """Deserialize the response to a `batch` request."""
-    return _batch_adapter().validate_python(value)
-
-
-@cache
-def _run_adapter() -> TypeAdapter[Run]:
-    return TypeAdapter(Run)
-
-
-@cache
-def _batch_adapter() -> TypeAdapter[BatchInfo]:
-    return TypeAdapter(BatchInfo)

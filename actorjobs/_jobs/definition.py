@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from typing_extensions import TypeVar
 
@@ -27,9 +27,12 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import check_unique_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
-from actorjobs._model.retry import Fixed, Retry
+from actorjobs._model.retry import Fixed, Retry, override_retry
 from actorjobs._model.run import RAW_VERSION
 from actorjobs.errors import InvalidOption, PayloadInvalid, describe
+
+if TYPE_CHECKING:
+    from actorjobs._model.claims import Claim
 
 DEFAULT_RETRY: Final = Retry()
 
@@ -100,6 +103,14 @@ class Definition(JobSignature):
         """The default queue for this job's runs."""
         queue: str = self.template["queue"]
         return queue
+
+    def retry_for(self, claim: Claim) -> Retry:
+        """Return the retry policy of a run, which its dispatch may have overridden."""
+        return self.retry if claim.retry is None else override_retry(self.retry, decode(claim.retry))
+
+    def timeout_for(self, claim: Claim) -> float | None:
+        """Return the timeout of a run, which its dispatch may have overridden."""
+        return self.timeout if claim.timeout is None else claim.timeout
 
     def encode_payload(self, value: object) -> Any:
         """Validate a payload and convert it to a JSON value.

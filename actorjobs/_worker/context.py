@@ -21,14 +21,15 @@ from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch, BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_journal
-from actorjobs._jobs.durable.journal import JournalOptions, build_redactor, group_by_hidden_fields
+from actorjobs._jobs.durable.journal import build_redactor, group_by_hidden_fields
+from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.poison import POISON_THRESHOLD, is_new_checkpoint
-from actorjobs._model.retry import Retry, find_deadline_start, measure_retry_time, override_retry
+from actorjobs._model.poison import is_new_checkpoint
+from actorjobs._model.retry import find_deadline_start, measure_retry_time
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
@@ -98,30 +99,22 @@ class ContextBuilder:
             log = AttemptLog()
             sink = LogSink(self._keep_logs, log.append)
             attempt.read_log = partial(_encode_log, log, attempt, definition)
-        ctx = (DurableContext if definition.is_durable else JobContext)(
-            run_id=claim.run_id,
-            job=claim.job,
-            queue=claim.queue,
-            attempt=claim.attempt,
-            failures=claim.failures,
-            max_attempts=claim.max_attempts,
-            tenant=claim.tenant,
+        ctx = build_context(
+            definition,
+            claim,
             traceparent=attempt.traceparent,
             deadline=attempt.deadline,
+            original_job=self._services.store.jobs.origin(claim.job) if definition.is_durable else None,
             app=self._app,
+            actor=attempt.slot.actor,
             batch=await self._load_batch(claim, definition) if claim.batch or claim.replay_of else None,
-            _idempotency_key=claim.deduplication_key or claim.run_id,
-            _original_job=self._services.store.jobs.origin(claim.job) if definition.is_durable else None,
-            _backend=backend,
-            _meta=claim.meta,
-            _checkpoint=claim.checkpoint,
-            _actor=attempt.slot.actor,
-            _max_size=definition.max_size,
-            _log_sink=sink,
-            _has_stream=bool(claim.has_stream),
+            backend=backend,
+            log_sink=sink,
         )
         if isinstance(ctx, DurableContext):
-            self._add_journal(ctx, attempt, definition)
+            options = build_journal_options(definition, claim, definition.retry_for(claim), attempt.deadline_start)
+            stored = StoredJournal(attempt, self._services, self._journal_writer)
+            stored.journal = self._journal_writer.journals[claim.run_id] = attach_journal(ctx, stored, options)
         return ctx
 
     async def _check_no_journal(self, claim: Claim) -> None:
@@ -139,26 +132,11 @@ class ContextBuilder:
         """Set the start times of `max_elapsed` and the deadline, if they depend on the history."""
         claim = attempt.claim
         runs = self._services.store.runs
-        if claim.failures and _get_retry(claim, definition).max_elapsed is not None:
+        if claim.failures and definition.retry_for(claim).max_elapsed is not None:
             attempt.retrying_since -= measure_retry_time(await runs.history(claim.run_id), claim.failures)
         deadline = definition.deadline
         if deadline is not None and (claim.claimed_at - claim.inserted_at).total_seconds() >= deadline:
             attempt.deadline_start = find_deadline_start(await runs.history(claim.run_id), claim.inserted_at, deadline)
-
-    def _add_journal(self, ctx: DurableContext[Any], attempt: RunningAttempt, definition: Definition) -> None:
-        claim = attempt.claim
-        options = JournalOptions(
-            definition=definition,
-            retry=_get_retry(claim, definition),
-            timeout=definition.timeout if claim.timeout is None else claim.timeout,
-            deadline_start=attempt.deadline_start,
-            is_new=claim.attempt == 1 and claim.replay_of is None,
-            is_last_chance=claim.lost_attempts == POISON_THRESHOLD - 1,
-            payload=claim.payload,
-            constructor_args=claim.constructor_args,
-        )
-        backend = StoredJournal(attempt, self._services, self._journal_writer)
-        backend.journal = self._journal_writer.journals[claim.run_id] = attach_journal(ctx, backend, options)
 
     async def _load_batch(self, claim: Claim, definition: Definition) -> Batch | None:
         if claim.batch is not None:
@@ -172,10 +150,6 @@ class ContextBuilder:
                 if batch:
                     return Batch(parse_batch_id(batch), self._dispatcher)
         return None
-
-
-def _get_retry(claim: Claim, definition: Definition) -> Retry:
-    return definition.retry if claim.retry is None else override_retry(definition.retry, codec.decode(claim.retry))
 
 
 async def _encode_log(

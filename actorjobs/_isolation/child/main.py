@@ -34,19 +34,21 @@ from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resour
 from actorjobs._isolation.import_names import import_object, load_main
 from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import forward_logs, set_levels
-from actorjobs._isolation.messages import Message
+from actorjobs._isolation.messages import Message, from_json
 from actorjobs._isolation.process_state import restore_environment
-from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
+from actorjobs._isolation.protocol import decode_retry, encode_result_message
 from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.context import ContextInternals, JobContext, Signal
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
-from actorjobs._jobs.durable.journal import JournalOptions
+from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.sessions import track_sessions
+from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
 from actorjobs._model.run import CancelReason
@@ -179,7 +181,7 @@ class Child:
         try:
             result = await self._attempt(message)
         except Exception as error:
-            logger.exception("Failed to perform run %s", message["context"]["run_id"])
+            logger.exception("Failed to perform run %s", message["claim"]["run_id"])
             self._should_recycle |= is_resource_error(error)
             result = failed(error)
         self._should_recycle |= self._limits.is_near_limit()
@@ -193,19 +195,21 @@ class Child:
         variables = self._variables.copy()
         tracer = self._get_tracer(message)
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
-        backend = PipeJournal(requests, datetime.fromisoformat(message["claimed_at"]))
-        deadline_start = datetime.fromisoformat(message["deadline_start"])
         runs: list[Message] = message["members"] or [message]
+        claims = [from_json(Claim, run["claim"]) for run in runs]
+        backend = PipeJournal(requests, claims[0].claimed_at)
         channels = [Requests(self._pipe, message["run"], i) for i in range(len(message["members"]))] or [requests]
-        contexts = [self._build_context(definition, *run) for run in zip(runs, channels, strict=True)]
+        contexts = [self._build_context(definition, *run) for run in zip(runs, claims, channels, strict=True)]
         ctx = contexts[0]
         if message["members"]:
-            ctx = ChunkContext(contexts, traceparent=message["context"]["traceparent"])
+            ctx = ChunkContext(contexts, traceparent=message["traceparent"])
         if isinstance(ctx, DurableContext):
-            backend.journal = attach_journal(ctx, backend, _journal_options(message, definition, deadline_start))
+            deadline_start = datetime.fromisoformat(message["deadline_start"])
+            options = build_journal_options(definition, claims[0], decode_retry(message, definition), deadline_start)
+            backend.journal = attach_journal(ctx, backend, options)
         if tracer is not None:
             variables.run(tracer.attach_context, message["trace"])
-        work = self._handle(definition, message, ctx, dispatcher)
+        work = self._handle(definition, claims, ctx, dispatcher)
         task = backend.task = start_task(work, name=ctx.run_id, context=variables)
         reason = await self._wait(task, definition, ctx)
         backend.close()
@@ -215,15 +219,13 @@ class Child:
             result = internals.supervisor.conclude(result)
 
         async def classify_one(index: int, error: BaseException) -> AttemptResult:
-            run = runs[index]
+            run, claim = runs[index], claims[index]
             self._should_recycle |= is_resource_error(error)
             is_restart = self._actor is not None and isinstance(sole_error(error), RestartActor)
             since = internals.failing_since(datetime.fromisoformat(run["retrying_since"]))
             budget = RetryBudget(
                 retry=decode_retry(run, definition),
-                backoff_override=lambda count, error: definition.backoff_override(
-                    count, error, run["constructor_args"]
-                ),
+                backoff_override=lambda count, error: definition.backoff_override(count, error, claim.constructor_args),
                 random=lambda: float(run["jitter"]),
                 failures=contexts[index].failures,
                 elapsed=(backend.now() - since).total_seconds(),
@@ -255,15 +257,21 @@ class Child:
         await asyncio.wait({task})
         return reason
 
-    def _build_context(self, definition: Definition, message: Message, requests: Requests) -> JobContext[Any]:
+    def _build_context(
+        self, definition: Definition, message: Message, claim: Claim, requests: Requests
+    ) -> JobContext[Any]:
         track_sessions()
+        dispatcher = PipeDispatcher(requests, self._jobs, self._get_tracer(message))
         return build_context(
-            message,
             definition,
+            claim,
+            traceparent=message["traceparent"],
+            deadline=message["deadline"] and datetime.fromisoformat(message["deadline"]),
+            original_job=message["original_job"],
             app=self._app,
             actor=self._actor,
+            batch=message["batch"] and Batch(message["batch"], dispatcher),
             backend=PipeBackend(requests),
-            dispatcher=PipeDispatcher(requests, self._jobs, self._get_tracer(message)),
             log_sink=_open_log_sink(message, requests),
         )
 
@@ -278,18 +286,15 @@ class Child:
         return self._tracer
 
     async def _handle(
-        self, definition: Definition, message: Message, ctx: JobContext[Any], dispatcher: PipeDispatcher
+        self, definition: Definition, claims: list[Claim], ctx: JobContext[Any], dispatcher: PipeDispatcher
     ) -> CallResult:
-        constructor_args = message["constructor_args"]
+        constructor_args = claims[0].constructor_args
         try:
-            runs = message["members"] or [message]
-            payloads = [
-                definition.decode_payload(run["payload"], constructor_args, version=run["version"]) for run in runs
-            ]
+            payloads = [definition.decode_payload(run.payload, constructor_args, version=run.version) for run in claims]
         except PayloadInvalid as error:
             return error
         bound = Payloads(payloads) if ctx.chunk else payloads[0]
-        decode = partial(definition.decode_payload, message["payload"], constructor_args, version=message["version"])
+        decode = partial(definition.decode_payload, claims[0].payload, constructor_args, version=claims[0].version)
         with keep_remote_parent(ctx.job):
             return await handle(
                 definition, bound, constructor_args, ctx, decode=decode, dispatcher=dispatcher, threads=self.main_thread
@@ -304,18 +309,6 @@ def _open_log_sink(message: Message, requests: Requests) -> LogSink | None:
     if keep.all_loggers:
         install_capture()
     return LogSink(keep, requests.send_line)
-
-
-def _journal_options(message: Message, definition: Definition, deadline_start: datetime) -> JournalOptions:
-    return JournalOptions(
-        definition=definition,
-        retry=decode_retry(message, definition),
-        timeout=message["timeout"],
-        deadline_start=deadline_start,
-        is_new=message["context"]["attempt"] == 1 and not message["is_replay"],
-        payload=message["payload"],
-        constructor_args=message["constructor_args"],
-    )
 
 
 def _raise_oom_score() -> None:

@@ -13,8 +13,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 from actorjobs._compat.asyncio import get_loop_descriptors
-from actorjobs._isolation import request_handler
-from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
+from actorjobs._isolation.messages import HEADER, Message, decode_error, from_json, pack, read_size, unpack
 from actorjobs._jobs.dispatch.batch import Batch, BatchClient, Callbacks, MatchPrior
 from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
 from actorjobs._jobs.logs import RawLine
@@ -284,16 +283,16 @@ class PipeReader:
         self._requests = requests
 
     async def get(self, run_id: str) -> Run:
-        return request_handler.decode_run(await self._requests.request("get", run_id=run_id))
+        return from_json(Run, await self._requests.request("get", run_id=run_id))
 
     async def wait(self, run_id: str, timeout: float | None) -> Run:
-        return request_handler.decode_run(await self._requests.request("wait", run_id=run_id, timeout=timeout))
+        return from_json(Run, await self._requests.request("wait", run_id=run_id, timeout=timeout))
 
     async def cancel(
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run:
         options = {"reason": reason, "children": children, "force": force}
-        return request_handler.decode_run(await self._requests.request("cancel", run_id=run_id, **options))
+        return from_json(Run, await self._requests.request("cancel", run_id=run_id, **options))
 
     async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))
@@ -316,14 +315,14 @@ class PipeBatches:
         self._requests = requests
 
     async def get(self, batch_id: str) -> BatchInfo:
-        return request_handler.decode_batch(await self._requests.request("batch", batch_id=batch_id))
+        return from_json(BatchInfo, await self._requests.request("batch", batch_id=batch_id))
 
     async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
         page_size = min(limit, MAX_RUNS_PER_MESSAGE)
         page = await self._requests.request("page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor)
-        return [request_handler.decode_run(run) for run in page["runs"]], page["cursor"]
+        return [from_json(Run, run) for run in page["runs"]], page["cursor"]
 
     def _fill(
         self,

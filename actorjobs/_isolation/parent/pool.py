@@ -74,15 +74,7 @@ class ProcessPool:
         try:
             trace = None if self._tracer is None else self._tracer.inject_context()
             message, *members = (
-                encode_attempt_message(
-                    definition,
-                    run.claim,
-                    run.ctx,
-                    jitter=self._services.random.random(),
-                    retrying_since=run.retrying_since,
-                    deadline_start=run.deadline_start,
-                    trace=trace,
-                )
+                encode_attempt_message(definition, run, jitter=self._services.random.random(), trace=trace)
                 for run in (attempt, *attempt.members)
             )
             message["members"] = members

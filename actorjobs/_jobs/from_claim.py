@@ -1,0 +1,71 @@
+"""Build a handler's context from its claim, in a worker or in a child process."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from actorjobs._jobs.context import AttemptBackend, JobContext
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch
+from actorjobs._jobs.durable.context import DurableContext
+from actorjobs._jobs.durable.journal import JournalOptions
+from actorjobs._jobs.logs import LogSink
+from actorjobs._jobs.options.queue import Actor
+from actorjobs._model.claims import Claim
+from actorjobs._model.poison import POISON_THRESHOLD
+from actorjobs._model.retry import Retry
+
+
+def build_context(
+    definition: Definition,
+    claim: Claim,
+    *,
+    traceparent: str | None,
+    deadline: datetime | None,
+    original_job: str | None,
+    app: Any,
+    actor: Actor | None,
+    batch: Batch | None,
+    backend: AttemptBackend,
+    log_sink: LogSink | None,
+) -> JobContext[Any]:
+    """Build the context of one attempt. A durable context still needs its journal."""
+    return (DurableContext if definition.is_durable else JobContext)(
+        run_id=claim.run_id,
+        job=claim.job,
+        queue=claim.queue,
+        attempt=claim.attempt,
+        failures=claim.failures,
+        max_attempts=claim.max_attempts,
+        tenant=claim.tenant,
+        traceparent=traceparent,
+        deadline=deadline,
+        app=app,
+        batch=batch,
+        _idempotency_key=claim.deduplication_key or claim.run_id,
+        _original_job=original_job,
+        _backend=backend,
+        _meta=claim.meta,
+        _checkpoint=claim.checkpoint,
+        _actor=actor,
+        _max_size=definition.max_size,
+        _log_sink=log_sink,
+        _has_stream=bool(claim.has_stream),
+    )
+
+
+def build_journal_options(
+    definition: Definition, claim: Claim, retry: Retry, deadline_start: datetime
+) -> JournalOptions:
+    """Return the settings of a claimed run that its journal needs."""
+    return JournalOptions(
+        definition=definition,
+        retry=retry,
+        timeout=definition.timeout_for(claim),
+        deadline_start=deadline_start,
+        is_new=claim.attempt == 1 and claim.replay_of is None,
+        is_last_chance=claim.lost_attempts == POISON_THRESHOLD - 1,
+        payload=claim.payload,
+        constructor_args=claim.constructor_args,
+    )
