@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
-from actorjobs._engine.group_commit import GroupCommitWriter
+from actorjobs._engine.group_commit import GroupCommitWriter, mark_own_runs_new
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
@@ -204,8 +204,7 @@ class DispatchPipeline:
                 if self._writer.is_stopping:  # `NoRuntime` would hide that an earlier try may have committed.
                     raise
             else:
-                ids = {envelope.id for envelope in envelopes} if may_have_committed else set[str]()
-                return [replace(result, existing=False) if result.run_id in ids else result for result in results]
+                return mark_own_runs_new(results, envelopes) if may_have_committed else results
 
     async def _insert(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         if tx is None and len(envelopes) == 1:

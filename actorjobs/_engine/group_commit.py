@@ -118,12 +118,8 @@ class GroupCommit(Generic[I, O]):
             group = self._locked + [self._waiting.popleft() for _ in range(min(MAX_GROUP_SIZE, len(self._waiting)))]
             self._locked = []
             self._in_flight = len(group)
-            items = [item for item, _, _ in group]
             try:
-                try:
-                    results = await self._commit(items)
-                except Exception as error:
-                    results = await self._commit_halves(items, error)
+                results = await commit_or_bisect(self._commit, [item for item, _, _ in group])
             except BaseException:
                 self._waiting.extendleft(reversed(group))
                 raise
@@ -150,18 +146,6 @@ class GroupCommit(Generic[I, O]):
                 waited = time.monotonic() - self._locked[-1][2]
                 self._backoff = loop.call_later(min(waited, RETRY_DELAY), self._end_backoff)
 
-    async def _commit_halves(self, items: Sequence[I], error: Exception) -> Sequence[O | Exception]:
-        """Retry each half of a failed group separately, to isolate the bad items."""
-        if isinstance(error, StoreUnavailable) or len(items) == 1:
-            return [error] * len(items)
-        results: list[O | Exception] = []
-        for half in (items[: len(items) // 2], items[len(items) // 2 :]):
-            try:
-                results += await self._commit(half)
-            except Exception as failure:
-                results += await self._commit_halves(half, failure)
-        return results
-
     def retry(self) -> None:
         """Resend the items that have failed."""
         self._waiting += self._retrying
@@ -182,6 +166,27 @@ class GroupCommit(Generic[I, O]):
                 await asyncio.wait({self._task})
             else:
                 await asyncio.sleep(RETRY_DELAY / 10)
+
+
+async def commit_or_bisect(
+    commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], items: Sequence[I]
+) -> Sequence[O | Exception]:
+    """Return each item's result or error, bisecting a failed group to isolate the bad items."""
+    try:
+        return await commit(items)
+    except Exception as error:
+        if isinstance(error, StoreUnavailable) or len(items) == 1:
+            return [error] * len(items)
+    half = len(items) // 2
+    return [*await commit_or_bisect(commit, items[:half]), *await commit_or_bisect(commit, items[half:])]
+
+
+def mark_own_runs_new(results: Sequence[O], envelopes: Sequence[Envelope]) -> Sequence[O | Accepted]:
+    """Correct a retried insert, which reports the runs of an unconfirmed try as existing."""
+    return [
+        replace(result, existing=False) if isinstance(result, Accepted) and result.run_id == envelope.id else result
+        for result, envelope in zip(results, envelopes, strict=True)
+    ]
 
 
 def group_calls(
@@ -319,8 +324,8 @@ class GroupCommitWriter:
     ) -> Sequence[Accepted | Exception]:
         """Retry an insert once, in case only a single connection was lost.
 
-        If the first commit did succeed, the retry finds this group's own run IDs. Those
-        runs are reported as new rather than as existing.
+        The retries for `dispatch_timeout` cannot replace this one. They queue the dispatch
+        again, which lets later dispatches overtake it and fails while the runtime is closing.
         """
         try:
             results = await self._store.dispatches.insert(envelopes)
@@ -330,10 +335,7 @@ class GroupCommitWriter:
         for result in results:
             if isinstance(result, StoreUnavailable):
                 result.may_have_committed |= first_error.may_have_committed
-        return [
-            replace(result, existing=False) if isinstance(result, Accepted) and result.run_id == envelope.id else result
-            for result, envelope in zip(results, envelopes, strict=True)
-        ]
+        return mark_own_runs_new(results, envelopes) if first_error.may_have_committed else results
 
     async def _accept_keyed(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         order = sorted(range(len(envelopes)), key=lambda index: envelopes[index].idempotency_key or "")

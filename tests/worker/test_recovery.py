@@ -163,6 +163,41 @@ async def test_runs_of_a_lost_claim_response_are_released_by_the_next_claim(
     assert outcomes == [aj.types.Outcome.INTERRUPTED, aj.types.Outcome.SUCCEEDED]
 
 
+def refuse_next_insert(monkeypatch: pytest.MonkeyPatch) -> None:
+    insert = Dispatches.insert
+
+    async def refuse(*_: object) -> None:
+        monkeypatch.setattr(Dispatches, "insert", insert)
+        raise aj.StoreUnavailable("The connection was refused.")
+
+    monkeypatch.setattr(Dispatches, "insert", refuse)
+
+
+async def test_retried_dispatch_reports_only_its_own_run_as_new(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    envelope = echo.envelope(1)
+    async with make_runtime(echo).client() as client:
+        lose_insert_responses(monkeypatch, 1)
+        assert not (await client.dispatch(envelope)).existing
+        refuse_next_insert(monkeypatch)
+        assert (await client.dispatch(envelope)).existing
+
+
+async def test_retried_dispatch_is_not_overtaken(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._engine.group_commit.MAX_GROUP_SIZE", 1)
+    committed: list[int] = []
+
+    async def dispatch(n: int) -> None:
+        await echo.dispatch(n)
+        committed.append(n)
+
+    async with make_runtime(echo, dispatch_timeout=3600).client():
+        refuse_next_insert(monkeypatch)
+        await asyncio.gather(dispatch(1), dispatch(2))
+    assert committed == [1, 2]
+
+
 async def test_dispatch_timeout_retries_without_creating_a_duplicate(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 
 from actorjobs._engine.executor import Executor, previous_attempt
 from actorjobs._engine.fetcher import Load
+from actorjobs._engine.group_commit import commit_or_bisect
 from actorjobs._engine.services import Services
 from actorjobs._jobs.durable.values import encode_failure
 from actorjobs._model.claims import Claim, Settlement, release_claim
@@ -93,14 +94,17 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
     spans = await _start_spans(services, lost) if services.tracer.is_on else {}
     if spans:
         settlements = [_attach_span(settlement, spans[settlement.claim.run_id]) for settlement in settlements]
-    states = await _settle_or_quarantine(services.store, settlements)
+    states = await commit_or_bisect(partial(_settle_or_quarantine, services.store), settlements)
     for settlement, state in zip(settlements, states, strict=True):
-        if isinstance(state, RowLocked):  # The next rescue will find the run again.
+        if isinstance(state, Exception):  # The next rescue will find the run again.
             continue
         services.events.settled(settlement, state)
         # If the state is `None`, another worker rescued the run first and reports the span.
         if state is not None and spans:
             spans[settlement.claim.run_id].end(settlement)
+    for state in states:
+        if isinstance(state, Exception) and not isinstance(state, RowLocked):
+            raise state
     return not all(isinstance(state, RowLocked) for state in states)
 
 
@@ -131,17 +135,13 @@ async def _start_spans(services: Services, lost: Sequence[Claim]) -> dict[str, A
 async def _settle_or_quarantine(
     store: Store, settlements: Sequence[Settlement]
 ) -> Sequence[RunState | RowLocked | None]:
-    """Settle the attempts and return the new states, quarantining any corrupt run."""
+    """Settle the attempts and return the new states. Quarantine a corrupt run if it is alone."""
     try:
         return await store.attempts.settle(settlements, skip_locked=True)
     except ValueRejected as error:
         if len(settlements) == 1:
             return [await store.attempts.quarantine(settlements[0].fence, str(error))]
-    half = len(settlements) // 2
-    return [
-        *await _settle_or_quarantine(store, settlements[:half]),
-        *await _settle_or_quarantine(store, settlements[half:]),
-    ]
+        raise
 
 
 def _attach_span(settlement: Settlement, span: AttemptSpan) -> Settlement:
