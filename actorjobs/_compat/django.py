@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor
 from typing import Any
 
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext
@@ -20,7 +20,7 @@ def set_return_value(result: object, value: object) -> None:
     object.__setattr__(result, "_return_value", value)  # The class has slots, so an unknown name fails.
 
 
-def pop_executor(context: ThreadSensitiveContext) -> ThreadPoolExecutor | None:
+def pop_executor(context: ThreadSensitiveContext) -> Executor | None:
     """Take over a context's thread, if it has one. `sync_to_async` would start one."""
     return SyncToAsync.context_to_thread_executor.pop(context, None)
 
