@@ -16,14 +16,7 @@ from typing_extensions import Unpack
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Plan, build_plan, exclude_replayed
-from actorjobs._admin.diagnostics.explain import (
-    Explanation,
-    describe_last_error,
-    explain,
-    get_status,
-    load_details,
-    load_snapshot,
-)
+from actorjobs._admin.diagnostics.explain import Explanation, explain, get_status, load_details, load_snapshot
 from actorjobs._admin.export import export_runs
 from actorjobs._admin.filters import (
     Criteria,
@@ -35,14 +28,13 @@ from actorjobs._admin.filters import (
     to_utc,
 )
 from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing, RunSync
-from actorjobs._admin.tail import Change, Reported, Tail, new_entries
+from actorjobs._admin.tail import Change, Tail
+from actorjobs._admin.waiting import RunWaiter
 from actorjobs._codec import LIMITS, clip
-from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import running_context
-from actorjobs._jobs.dispatch.request import RunHandle, run_failed_error
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action
@@ -59,12 +51,10 @@ from actorjobs._model.run import (
     Run,
     RunFilter,
     RunState,
-    describe_state,
     is_run_id,
     is_short_id,
     new_traceparent,
     parse_batch_id,
-    progress_report,
     with_inherited_trace,
 )
 from actorjobs._model.streams import StreamEntry, parse_after
@@ -79,14 +69,10 @@ from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.streams.reader import StreamReader
 from actorjobs.errors import (
     ActorJobsError,
-    Fail,
     InvalidOption,
     PolicyDenied,
-    ResultTimeout,
-    RunFailed,
     RunNotFound,
     RunStateConflict,
     StoreUnavailable,
@@ -102,13 +88,9 @@ UNIQUE_SUFFIX_LENGTH = 12
 MAX_AMBIGUOUS_MATCHES = 3
 """The maximum number of runs listed in the error for an ambiguous ID suffix."""
 MAX_FIND_SECONDS = 10.0
-EVENT_POLL_SECONDS = 0.1
 
 MAX_HOLD_SECONDS = 3600.0
 """The time after which `_hold_batch` expires, in case its process has died."""
-
-MAX_CONCURRENT_EXPLANATIONS = 10
-"""The maximum number of full explanations built concurrently for `wait` timeouts."""
 
 MAX_CONCURRENT_REPLAYS = 50
 
@@ -151,7 +133,6 @@ class Runs:
         self._accept = accept
         self._audit = audit
         self._bulk = Bulk(services, audit)
-        self._active_explanations = 0
         self._held_batches: set[str] = set()
         """The IDs of the batches whose runs are being retried or replayed."""
         self._read: Callable[[str], Awaitable[Run]] = group_calls(
@@ -159,11 +140,8 @@ class Runs:
         )
         """Merges concurrent reads, so that waiters cannot exhaust the connections."""
         self._sender = MessageSender(services, audit, send=send, get_run=self._read, run_sync=run_sync)
-        self._results = results
         self._resolver = resolver
-        self._streams = StreamReader(
-            self._store, results, get_run=self.get, check_dependencies=self._check_dependencies
-        )
+        self._waiter = RunWaiter(services, results, get_run=self.get, read_run=self._read, explain=self.explain)
 
     async def get(self, run_id: str) -> Run:
         """Fetch the current state of a run.
@@ -1058,59 +1036,7 @@ class Runs:
             NoRuntime: The runtime was closed.
             PolicyDenied: The policy does not allow reading the run.
         """
-        run = await self.get(run_id)
-        if run.state in WAITING:
-            await self._check_deadlock(run)
-        in_time = True
-        while run.state not in TERMINAL:
-            if not in_time:
-                explanation = await self._explain_timeout(run_id)
-                hint = " A virtual clock only moves when you call `advance()`." if self._clock.is_virtual else ""
-                raise ResultTimeout(
-                    f"Run {run_id} did not finish within {timeout:g} s and has not been canceled. {explanation}{hint}"
-                )
-            with slot_loan.get():
-                in_time = await self._results.wait_until_finished(run_id, timeout)
-            # The run may have finished just as the timeout expired.
-            run = await self._read(str(run_id))
-            if run.state in TERMINAL:
-                break
-            await self._check_dependencies(run)
-        return run
-
-    async def _check_deadlock(self, run: Run) -> None:
-        """Raise `Fail` if the calling handler holds an `Ordered` key that the run needs."""
-        ctx = running_context()
-        if ctx is not None and self._registry.partitions.order_name(ctx.job, ctx.queue):
-            deadlock = await self._store.runs.find_deadlock(ctx.run_id, run.id)
-            if deadlock is not None:
-                raise Fail(deadlock)
-
-    async def _check_dependencies(self, run: Run) -> None:
-        """Raise `RunFailed` if the run depends on a run or a batch that has failed."""
-        if run.is_blocked and (failed_id := (await self._store.dependencies.find_failed([run.id])).get(run.id)):
-            raise await self._dependency_error(run, failed_id)
-
-    async def _dependency_error(self, run: Run, failed_id: str) -> RunFailed:
-        """Build the error for a run whose dependency (a run or a batch) has failed."""
-        [failed] = await self._store.runs.get_each([failed_id])
-        if isinstance(failed, Run) and await self._guard.may_read(failed):
-            return run_failed_error(failed)
-        return RunFailed(f"Run {run.id} depends on {failed_id}, which has failed.", run_id=run.id, state=run.state)
-
-    async def _explain_timeout(self, run_id: str) -> str:
-        """Explain why the run has not finished."""
-        # A full explanation takes several queries. When many waits time out together,
-        # most of them report only the run's state and last error.
-        if self._active_explanations >= MAX_CONCURRENT_EXPLANATIONS:
-            run = await self.get(run_id)
-            summary = f"It {describe_state(run.state)}. Use `runs explain` for details."
-            return " ".join([summary, *describe_last_error(run)])
-        self._active_explanations += 1
-        try:
-            return " ".join((await self.explain(run_id)).reasons)
-        finally:
-            self._active_explanations -= 1
+        return await self._waiter.wait(run_id, timeout)
 
     async def progress(self, run_id: str) -> Mapping[str, Any] | None:
         """Fetch the latest progress report of a run, or of its chain's current job.
@@ -1130,20 +1056,9 @@ class Runs:
             RunNotFound: The run does not exist.
             PolicyDenied: The policy does not allow reading the run.
         """
-        return await self._current_progress(await self.get(run_id))
+        return await self._waiter.progress(await self.get(run_id))
 
-    async def _current_progress(self, run: Run) -> Mapping[str, Any] | None:
-        if not run.is_blocked and run.replayed_as is None:
-            return progress_report(run)
-        current = await self._find_readable(await self._store.dependencies.find_current(run.id))
-        return None if current is None else progress_report(current)
-
-    async def _find_readable(self, run_id: str) -> Run | None:
-        """Return a run if it exists and the policy allows reading it."""
-        [run] = await self._store.runs.get_each([run_id])
-        return run if isinstance(run, Run) and await self._guard.may_read(run) else None
-
-    async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
+    def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         """Stream the history and progress of a run until it finishes.
 
         The run is polled about ten times per second, so intermediate progress reports
@@ -1154,46 +1069,17 @@ class Runs:
         Args:
             run_id: The ID of the run.
 
-        Yields:
-            The existing history entries, then each new entry. A progress report has the
-            event `progress`, and its `detail` has the keys that `progress` returns. The
-            entry that finishes the run comes last.
+        Returns:
+            An async iterator of the existing history entries, then of each new entry. A
+            progress report has the event `progress`, and its `detail` has the keys that
+            `progress` returns. The entry that finishes the run comes last.
 
         Raises:
             RunFailed: The run depends on a run or a batch that has failed.
             RunNotFound: The run does not exist.
             PolicyDenied: The policy does not allow reading the run.
         """
-        await self._check_allowed("read", run_id)
-        reported: Reported = set()
-        progress: Mapping[str, Any] | None = None
-        previous: Run | None = None
-        started_at = time.monotonic()
-        with slot_loan.get():
-            while True:
-                run = await self._read(str(run_id))
-                history = () if run == previous else await self._store.runs.history(run_id)
-                previous = run
-                is_finished = run.state in TERMINAL
-                if not is_finished and history and history[-1].state in TERMINAL:
-                    # The run finished between the two reads, perhaps after reporting more progress.
-                    run = await self._read(str(run_id))
-                entries = list(new_entries(history, reported))
-                latest = await self._current_progress(run) if run.is_blocked else progress_report(run)
-                if latest is not None and latest != progress:
-                    progress = latest
-                    _insert_progress(entries, run, latest, self._clock.now())
-                for entry in entries:
-                    yield entry
-                if is_finished:
-                    successor = None if run.state is RunState.SUCCEEDED else run.replayed_as
-                    if successor is None or await self._find_readable(successor) is None:
-                        return
-                    run_id = successor
-                    reported.clear()
-                    continue
-                await self._check_dependencies(run)
-                await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS, since=started_at)
+        return self._waiter.events(run_id)
 
     def read_stream(self, run_id: str, *, after: int | str | None = None) -> AsyncIterator[StreamEntry]:
         """Read the values that a run's handler passes to `ctx.write_stream`.
@@ -1217,7 +1103,7 @@ class Runs:
             ResultInvalid: The stored stream is corrupt.
             NoRuntime: The runtime was closed.
         """
-        return self._streams.read(run_id, parse_after(after))
+        return self._waiter.streams.read(run_id, parse_after(after))
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
         """Export all matching runs, oldest first.
@@ -1328,17 +1214,3 @@ async def filter_page(
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
         if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
             return RunPage(runs=visible, cursor=cursor)
-
-
-def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:
-    """Insert a progress report directly after the last `started` entry.
-
-    The report of an earlier chain link comes last, because the run has not started.
-    """
-    if run.is_blocked:
-        entries.append(HistoryEntry(at=now, event="progress", state=run.state, attempt=run.attempt, detail=progress))
-        return
-    position = max((index + 1 for index, entry in enumerate(entries) if entry.event == "started"), default=0)
-    at = entries[position].at if position < len(entries) else now
-    report = HistoryEntry(at=at, event="progress", state=RunState.RUNNING, attempt=run.attempt, detail=progress)
-    entries.insert(position, report)

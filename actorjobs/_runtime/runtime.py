@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
@@ -46,25 +45,20 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, check_context
-from actorjobs._runtime.arguments import (
-    check_envelope_list,
-    check_list,
-    check_mapping,
-    check_names,
-    check_schedules,
-)
-from actorjobs._runtime.notebook import find_orphaned_runtimes
+from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_names, check_schedules
+from actorjobs._runtime.notebook import close_orphaned_runtimes
+from actorjobs._runtime.opening import RetryingOpener
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
-from actorjobs._store.sql.diagnostics import UnsupportedTopology
 from actorjobs._store.store import StoreHandle
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
+from actorjobs._support.framework_hooks import runtime_openers
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
-from actorjobs._support.url_source import BrokerUrlUnavailable, load_urls, parse_url_argument
-from actorjobs._tasks import how_to_open, run_on_loop, start_task
+from actorjobs._support.url_source import load_urls, parse_url_argument
+from actorjobs._tasks import how_to_open, run_on_loop
 from actorjobs.config import Settings, load_settings
-from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable, describe
+from actorjobs.errors import InvalidOption, NoRuntime, StoreUnavailable, describe
 from actorjobs.telemetry._metrics.instruments import MeterProvider
 
 if TYPE_CHECKING:
@@ -82,11 +76,6 @@ if TYPE_CHECKING:
     from actorjobs._store.admin.key_rotation import Rotation
 
 T = TypeVar("T")
-
-logger = logging.getLogger("actorjobs.runtime")
-
-RECONNECT_SECONDS = 1.0
-
 
 _runtimes = WeakSet["Runtime"]()
 _inherited_sessions: list[RuntimeSession] = []
@@ -258,10 +247,7 @@ class Runtime(DispatchMixin, Dispatcher):
         self._opened: RuntimeSession | None = None
         self._closing: RuntimeSession | None = None
         self._loop_thread: int | None = None
-        self._open_error: ActorJobsError | None = None
-        """The error that is keeping `when_reachable` from opening the runtime."""
-        self._open_on_demand: Callable[[], None] | None = None
-        """A function that opens the runtime when synchronous code first needs it."""
+        self._opener = RetryingOpener()
         _runtimes.add(self)
 
     def _reset_after_fork(self) -> None:
@@ -272,21 +258,6 @@ class Runtime(DispatchMixin, Dispatcher):
             self._closing = None
             self._loop_thread = None
             self._registry.reopen()
-
-    @contextmanager
-    def _in_harness(self, clock: Clock, context: AppFactory | None, **settings: Any) -> Generator[None]:
-        """Replace the clock, the context (unless it is `None`), and settings for a test."""
-        if self._opened is not None or self._options.has_harness:
-            raise InvalidOption("This runtime is already open. Enter the harness before the application starts.")
-        if context is not None:
-            check_context(context)
-        original = self._options, self._setting_overrides
-        self._options = replace(self._options, clock=clock, app=context or self._options.app, has_harness=True)
-        self._setting_overrides = self._setting_overrides | settings
-        try:
-            yield
-        finally:
-            self._options, self._setting_overrides = original
 
     # Opening and closing
 
@@ -336,9 +307,7 @@ class Runtime(DispatchMixin, Dispatcher):
         forbid_runtime_in_child(pools=True)
         preload(*WORKER_MODULES)
         queues = self._registry.served(only)
-        for previous in find_orphaned_runtimes(self):
-            if previous._opened is not None and previous._opened.loop is asyncio.get_running_loop():
-                await previous.close()
+        await close_orphaned_runtimes(self)
         session = await self._connect()
         self._registry.close()
         try:
@@ -455,48 +424,8 @@ class Runtime(DispatchMixin, Dispatcher):
             yield self
             return
         preload(*CLIENT_MODULES)  # An import on first use would block a server's requests.
-        open_runtime = self.open if embed else self._connect
-        retry_task: asyncio.Task[None] | None = None
-        try:
-            await open_runtime()
-        except StorePermissionDenied:
-            raise
-        except (StoreUnavailable, BrokerUrlUnavailable) as error:
-            self._record_open_error(error)
-            retry_task = start_task(self._retry_open(open_runtime), name="actorjobs opening")
-        try:
+        async with self._opener.open(self, self.open if embed else self._connect, self.close):
             yield self
-        finally:
-            if retry_task is not None:
-                retry_task.cancel()
-                with CancelScope(shield=True):
-                    await asyncio.wait({retry_task})
-                self._open_error = None
-                close_dispatcher(self)
-            await self.close()
-
-    def _record_open_error(self, error: ActorJobsError) -> None:
-        if type(error) is not type(self._open_error):
-            logger.error("Cannot open the runtime yet, retrying: %s", error)
-        self._open_error = error
-        open_dispatcher(self)
-
-    async def _retry_open(self, open_runtime: Callable[[], Awaitable[object]]) -> None:
-        while True:
-            await asyncio.sleep(RECONNECT_SECONDS)
-            try:
-                await open_runtime()
-            except Exception as error:
-                # `SchemaOutdated` is retried too, because a migration may be under way.
-                if isinstance(error, ActorJobsError) and not isinstance(error, UnsupportedTopology):
-                    self._record_open_error(error)
-                    continue
-                self._open_error = None
-                logger.exception("Failed to open the runtime. Restart the application.")
-                return
-            else:
-                logger.info("The store is available and the runtime is open.")
-                return
 
     async def _connect(self) -> RuntimeSession:
         await load_urls(self._get_overrides())
@@ -511,7 +440,7 @@ class Runtime(DispatchMixin, Dispatcher):
             self._opened = None
             raise
         self._loop_thread = threading.get_ident()
-        self._open_error = None
+        self._opener.error = None
         open_dispatcher(self)
         return session
 
@@ -686,7 +615,7 @@ class Runtime(DispatchMixin, Dispatcher):
     @property
     def is_open(self) -> bool:
         """Whether the runtime is open and can dispatch."""
-        return self._opened is not None and self._open_error is None
+        return self._opened is not None and self._opener.error is None
 
     @property
     def runs(self) -> Runs:
@@ -768,8 +697,8 @@ class Runtime(DispatchMixin, Dispatcher):
     @property
     def health(self) -> dict[str, str]:
         """The current error of each unhealthy component. Empty if all are healthy."""
-        if self._open_error is not None:
-            return {"store": str(self._open_error)}
+        if self._opener.error is not None:
+            return {"store": str(self._opener.error)}
         session = self._session
         if self._loop_thread is None:
             return {"runtime": "The runtime is still starting."}
@@ -892,12 +821,13 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @property
     def _session(self) -> RuntimeSession:
-        error = self._open_error
+        error = self._opener.error
         if error is not None:
             raise StoreUnavailable(f"The runtime is not open yet, so the operation was not attempted: {error}")
         # `_loop_thread` is still unset while another thread is opening the runtime.
-        if self._loop_thread is None and self._open_on_demand is not None and find_running_loop() is None:
-            self._open_on_demand()
+        if self._loop_thread is None and find_running_loop() is None:
+            for open_on_demand in runtime_openers:
+                open_on_demand(self)
         session = self._opened or self._closing
         if session is None:
             raise NoRuntime(f"This runtime is not open. {how_to_open()}")

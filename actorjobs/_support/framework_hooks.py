@@ -65,6 +65,9 @@ around_threads: list[Callable[[], AbstractContextManager[object]]] = []
 around_steps: list[Callable[[], AbstractContextManager[object]]] = []
 """Factories for context managers that wrap each try of a durable step."""
 
+runtime_openers: list[Callable[[object], None]] = []
+"""Functions that may open the given runtime when synchronous code first needs it."""
+
 thread_bridges: list[ThreadBridge] = []
 """The bridges of the frameworks that bind transactions to threads."""
 

@@ -21,6 +21,8 @@ from contextvars import Context
 from functools import cached_property, partial
 from typing import Any
 
+from actorjobs._support.framework_hooks import runtime_openers
+
 try:
     from flask import Flask, Request, current_app, has_app_context, request
     from werkzeug.exceptions import BadRequest
@@ -111,7 +113,6 @@ class ActorJobs:
             raise InvalidOption(f"The application {app.name!r} already has the extension. Call init_app() only once.")
         preload(*CLIENT_MODULES)
         app.extensions[_NAME] = self
-        self.runtime._open_on_demand = self._open
         self._app = app
         self.runtime._options.child_imports[:] = _find_importing_modules()[:1]
         # Unlike a pair of request hooks, this runs after authentication and instrumentation in any order of
@@ -170,6 +171,13 @@ class ActorJobs:
             return call(*args)
 
 
+def _open_on_demand(runtime: object) -> None:
+    """Open a runtime through the latest extension that has it and an application."""
+    owners = [extension for extension in _extensions.values() if extension.runtime is runtime and extension._app]
+    if owners:
+        owners[-1]._open()
+
+
 def _get_current_runtime() -> Runtime | None:
     extension: ActorJobs | None = current_app.extensions.get(_NAME) if has_app_context() else None
     return None if extension is None else extension.runtime
@@ -217,6 +225,7 @@ async def _async_handler_context() -> AsyncGenerator[None]:
 
 
 application_dispatchers.append(_get_current_runtime)
+runtime_openers.append(_open_on_demand)
 around_calls.append(_async_handler_context)
 around_threads.append(partial(_handler_context, in_thread=True))
 around_steps.append(_step_context)

@@ -6,14 +6,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Generator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
 from uuid import uuid4
 
 from actorjobs._engine.events import Dispatched, Subscriber
+from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.clock import VirtualClock
@@ -73,7 +75,7 @@ class JobHarness:
             )
         else:
             self.runtime = next(iter(jobs))
-        self._configure = partial(self.runtime._in_harness, self.clock, context, **settings)
+        self._configure = partial(_reconfigure, self.runtime, self.clock, context, **settings)
         self._committed = _CommittedRuns()
         self._closing = AsyncExitStack()
 
@@ -146,3 +148,19 @@ class _CommittedRuns(Subscriber):
         ids = list(self._ids)
         self._ids.clear()
         return ids
+
+
+@contextmanager
+def _reconfigure(runtime: Runtime, clock: VirtualClock, context: AppFactory | None, **settings: Any) -> Generator[None]:
+    """Replace a runtime's clock, context (unless it is `None`), and settings in a block."""
+    options, overrides = runtime._options, runtime._setting_overrides
+    if runtime._opened is not None or options.has_harness:
+        raise InvalidOption("This runtime is already open. Enter the harness before the application starts.")
+    if context is not None:
+        check_context(context)
+    runtime._options = replace(options, clock=clock, app=context or options.app, has_harness=True)
+    runtime._setting_overrides = overrides | settings
+    try:
+        yield
+    finally:
+        runtime._options, runtime._setting_overrides = options, overrides

@@ -84,6 +84,8 @@ def test_change_is_reported_in_one_line(cli: Cli) -> None:
 
 @pytest.mark.slow
 def test_dispatch_from_file_reports_invalid_lines(shell: Shell, cli: Cli) -> None:
+    (shell.directory / "invalid.jsonl").write_text("not json", encoding="utf-8")
+    assert "0 runs accepted, 1 line rejected" in cli("dispatch", "mail:welcome", "--file", "invalid.jsonl")[1]
     lines = ['{"email": "a"}', "not json", "", '{"email": 1}', '{"email": "b"}', '{"email": "x", "email": "y"}']
     (shell.directory / "emails.jsonl").write_text("\n".join(lines), encoding="utf-8")
     status, output, errors = cli("dispatch", "mail:welcome", "--file", "emails.jsonl")

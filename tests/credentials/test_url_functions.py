@@ -142,7 +142,7 @@ async def test_hung_function_is_limited_by_the_connect_timeout() -> None:
 async def test_application_starts_while_the_function_fails(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actorjobs._runtime.runtime.RECONNECT_SECONDS", 0.01)
+    monkeypatch.setattr("actorjobs._runtime.opening.RECONNECT_SECONDS", 0.01)
     urls = {"store": sqlite_url, "broker": "embedded"}
     url = urls.pop(kind)
     async with aj.Runtime(store=lambda: urls["store"], broker=lambda: urls["broker"]).when_reachable() as runtime:

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 import actorjobs as aj
-from actorjobs._admin import batches, runs
+from actorjobs._admin import batches, waiting
 from actorjobs._engine import results
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._support.pacing import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_time
@@ -70,11 +70,11 @@ async def test_old_wait_does_not_delay_a_new_one(
 ) -> None:
     # At its longest interval, no wait would ever poll.
     monkeypatch.setattr(results, "next_poll_time", partial(next_poll_time, max_interval=YEAR))
-    for module, name in ((runs, "EVENT_POLL_SECONDS"), (batches, "EVENT_POLL_SECONDS"), (reader, "POLL_SECONDS")):
+    for module, name in ((waiting, "EVENT_POLL_SECONDS"), (batches, "EVENT_POLL_SECONDS"), (reader, "POLL_SECONDS")):
         monkeypatch.setattr(module, name, YEAR)
     async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, asyncio.timeout(TIMEOUT_SECONDS):
         slow = await noop.options(delay=3600).dispatch()
-        old = asyncio.create_task(client.runs._results.wait_until_finished(slow.id, None, since=-YEAR))
+        old = asyncio.create_task(client._session._results.wait_until_finished(slow.id, None, since=-YEAR))
         async with client.batch("one") as batch:
             run = await batch.dispatch(noop)
         waits = {

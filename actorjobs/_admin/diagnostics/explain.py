@@ -13,14 +13,7 @@ from typing import Final
 
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._model.journal import (
-    MessageRecord,
-    MessageState,
-    Recovery,
-    StepKind,
-    StepRecord,
-    StepState,
-)
+from actorjobs._model.journal import MessageRecord, MessageState, Recovery, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD

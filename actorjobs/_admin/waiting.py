@@ -1,0 +1,166 @@
+"""Wait for the results, progress, events and streams of runs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from datetime import datetime
+from typing import Any
+
+from actorjobs._admin.diagnostics.explain import Explanation, describe_last_error
+from actorjobs._admin.tail import Reported, new_entries
+from actorjobs._engine.attempt import slot_loan
+from actorjobs._engine.results import Results
+from actorjobs._engine.services import Services
+from actorjobs._jobs.context import running_context
+from actorjobs._jobs.dispatch.request import run_failed_error
+from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._model.run import HistoryEntry, Run, RunState, describe_state, progress_report
+from actorjobs._worker.streams.reader import StreamReader
+from actorjobs.errors import Fail, ResultTimeout, RunFailed
+
+EVENT_POLL_SECONDS = 0.1
+
+MAX_CONCURRENT_EXPLANATIONS = 10
+"""The maximum number of full explanations built concurrently for `wait` timeouts."""
+
+
+class RunWaiter:
+    """The implementation of the waits of `RunHandle` and `Runs`."""
+
+    def __init__(
+        self,
+        services: Services,
+        results: Results,
+        *,
+        get_run: Callable[[str], Awaitable[Run]],
+        read_run: Callable[[str], Awaitable[Run]],
+        explain: Callable[[str], Awaitable[Explanation]],
+    ) -> None:
+        """Create the waiter. `get_run` applies the policy, and `read_run` does not."""
+        self._store = services.store
+        self._clock = services.clock
+        self._registry = services.registry
+        self._guard = services.guard
+        self._results = results
+        self._get = get_run
+        self._read = read_run
+        self._explain = explain
+        self._active_explanations = 0
+        self.streams = StreamReader(self._store, results, get_run=get_run, check_dependencies=self._check_dependencies)
+
+    async def wait(self, run_id: str, timeout: float | None) -> Run:
+        """Return the run once it has finished. See `Runs.wait`."""
+        run = await self._get(run_id)
+        if run.state in WAITING:
+            await self._check_deadlock(run)
+        in_time = True
+        while run.state not in TERMINAL:
+            if not in_time:
+                explanation = await self._explain_timeout(run_id)
+                hint = " A virtual clock only moves when you call `advance()`." if self._clock.is_virtual else ""
+                raise ResultTimeout(
+                    f"Run {run_id} did not finish within {timeout:g} s and has not been canceled. {explanation}{hint}"
+                )
+            with slot_loan.get():
+                in_time = await self._results.wait_until_finished(run_id, timeout)
+            # The run may have finished just as the timeout expired.
+            run = await self._read(str(run_id))
+            if run.state in TERMINAL:
+                break
+            await self._check_dependencies(run)
+        return run
+
+    async def _check_deadlock(self, run: Run) -> None:
+        """Raise `Fail` if the calling handler holds an `Ordered` key that the run needs."""
+        ctx = running_context()
+        if ctx is not None and self._registry.partitions.order_name(ctx.job, ctx.queue):
+            deadlock = await self._store.runs.find_deadlock(ctx.run_id, run.id)
+            if deadlock is not None:
+                raise Fail(deadlock)
+
+    async def _check_dependencies(self, run: Run) -> None:
+        """Raise `RunFailed` if the run depends on a run or a batch that has failed."""
+        if run.is_blocked and (failed_id := (await self._store.dependencies.find_failed([run.id])).get(run.id)):
+            raise await self._dependency_error(run, failed_id)
+
+    async def _dependency_error(self, run: Run, failed_id: str) -> RunFailed:
+        """Build the error for a run whose dependency (a run or a batch) has failed."""
+        [failed] = await self._store.runs.get_each([failed_id])
+        if isinstance(failed, Run) and await self._guard.may_read(failed):
+            return run_failed_error(failed)
+        return RunFailed(f"Run {run.id} depends on {failed_id}, which has failed.", run_id=run.id, state=run.state)
+
+    async def _explain_timeout(self, run_id: str) -> str:
+        """Explain why the run has not finished."""
+        # A full explanation takes several queries. When many waits time out together,
+        # most of them report only the run's state and last error.
+        if self._active_explanations >= MAX_CONCURRENT_EXPLANATIONS:
+            run = await self._get(run_id)
+            summary = f"It {describe_state(run.state)}. Use `runs explain` for details."
+            return " ".join([summary, *describe_last_error(run)])
+        self._active_explanations += 1
+        try:
+            return " ".join((await self._explain(run_id)).reasons)
+        finally:
+            self._active_explanations -= 1
+
+    async def progress(self, run: Run) -> Mapping[str, Any] | None:
+        """Return the progress of the run, of its chain's current job, or of its successor."""
+        if not run.is_blocked and run.replayed_as is None:
+            return progress_report(run)
+        current = await self._find_readable(await self._store.dependencies.find_current(run.id))
+        return None if current is None else progress_report(current)
+
+    async def _find_readable(self, run_id: str) -> Run | None:
+        """Return a run if it exists and the policy allows reading it."""
+        [run] = await self._store.runs.get_each([run_id])
+        return run if isinstance(run, Run) and await self._guard.may_read(run) else None
+
+    async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
+        """Yield the run's history and progress until it finishes. See `Runs.events`."""
+        if self._guard.is_enabled:
+            await self._get(run_id)
+        reported: Reported = set()
+        progress: Mapping[str, Any] | None = None
+        previous: Run | None = None
+        started_at = time.monotonic()
+        with slot_loan.get():
+            while True:
+                run = await self._read(str(run_id))
+                history = () if run == previous else await self._store.runs.history(run_id)
+                previous = run
+                is_finished = run.state in TERMINAL
+                if not is_finished and history and history[-1].state in TERMINAL:
+                    # The run finished between the two reads, perhaps after reporting more progress.
+                    run = await self._read(str(run_id))
+                entries = list(new_entries(history, reported))
+                latest = await self.progress(run) if run.is_blocked else progress_report(run)
+                if latest is not None and latest != progress:
+                    progress = latest
+                    _insert_progress(entries, run, latest, self._clock.now())
+                for entry in entries:
+                    yield entry
+                if is_finished:
+                    successor = None if run.state is RunState.SUCCEEDED else run.replayed_as
+                    if successor is None or await self._find_readable(successor) is None:
+                        return
+                    run_id = successor
+                    reported.clear()
+                    continue
+                await self._check_dependencies(run)
+                await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS, since=started_at)
+
+
+def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:
+    """Insert a progress report directly after the last `started` entry.
+
+    The report of an earlier chain link comes last, because the run has not started.
+    """
+    if run.is_blocked:
+        entries.append(HistoryEntry(at=now, event="progress", state=run.state, attempt=run.attempt, detail=progress))
+        return
+    position = max((index + 1 for index, entry in enumerate(entries) if entry.event == "started"), default=0)
+    at = entries[position].at if position < len(entries) else now
+    report = HistoryEntry(at=at, event="progress", state=RunState.RUNNING, attempt=run.attempt, detail=progress)
+    entries.insert(position, report)
