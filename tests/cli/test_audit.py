@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import signal
 
 import pytest
+import typer
 
 from tests.cli.conftest import Cli, Shell
 
@@ -39,3 +41,14 @@ def test_commands_are_audited_and_exported(cli: Cli, shell: Shell, monkeypatch: 
     assert cli("audit", "purge", "--before", "1d", "--yes")[1] == "Deleted 0 audit entries.\n"
     assert cli("audit", "purge", "--before", "now", "--yes")[1] == "Deleted 8 audit entries.\n"
     assert [entry["action"] for entry in cli.json("audit", "list")] == ["purge"]
+
+
+@pytest.mark.usefixtures("empty_store")
+def test_interrupt_ends_a_prompt(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    def press_ctrl_c(*_: object, **__: object) -> None:
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+        raise typer.Abort
+
+    monkeypatch.setattr(typer, "confirm", press_ctrl_c)
+    assert cli("audit", "purge", "--before", "1d")[0] == 1

@@ -108,8 +108,8 @@ async def show(
     as_json: JsonOption = False,
 ) -> None:
     """Show a run with its steps, messages, attempts and history."""
-    run_id = await runtime.runs.find(run_id)
     runs = runtime.runs
+    run_id = await runs.find(run_id)
     run = await runs.get(run_id)
     page = await runs.list(parent=run_id, since=run.inserted_at, limit=MAX_CHILDREN)
     redactors = await get_admin(runtime).reports.redactors()
@@ -123,8 +123,8 @@ async def show(
     status = (await runs.statuses([run]))[run.id]
     run, children = redactor.run(run), redactors.redact_runs(page)
     if as_json:
-        steps = [asdict(step) | {"tries": _count_tries(step)} for step in journal.steps]
-        print_json({"run": run, "status": status, **journal._asdict(), "steps": steps, **details, "children": children})
+        shown = [asdict(step) | {"tries": _count_tries(step)} for step in journal.steps]
+        print_json({"run": run, "status": status, **journal._asdict(), "steps": shown, **details, "children": children})
         return
     print_status(run, status, len(find_resumptions(details["attempts"], run.attempt)))
     print_run(run, **details, journal=journal, status=status)
@@ -146,8 +146,8 @@ async def logs(
 
     The lines of an attempt are stored when the attempt ends.
     """
-    run_id = await runtime.runs.find(run_id)
     runs = runtime.runs
+    run_id = await runs.find(run_id)
     lines = await runs.logs(run_id, attempt=attempt)
     redactors = await get_admin(runtime).reports.redactors()
     redactor = redactors.for_journal(await runs.get(run_id), await runs.steps(run_id), await runs.messages(run_id))

@@ -100,7 +100,8 @@ async def export(runtime: Runtime, name: Name, dry_run: DryRun = False) -> None:
     count = 0
     async for record in get_admin(runtime).tenants.export(name):
         print_json(record)
-        count += "run" in record
+        if "run" in record:
+            count += 1
     print_error(f"Exported {plural(count, 'run')}.")
 
 
@@ -121,7 +122,8 @@ async def purge(
     result = BulkResult(matched=data.runs)
     if not dry_run:
         if not yes:
-            confirm(f"Delete {plural(data.runs, 'run')}{others and ', '}{others}?", abort=True)
+            runs = plural(data.runs, "run")
+            confirm(f"Delete {runs}, {others}?" if others else f"Delete {runs}?", abort=True)
         with show_progress("delete", as_json) as on_progress:
             result = await admin.tenants.purge(name, on_progress)
     if others:
