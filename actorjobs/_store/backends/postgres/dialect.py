@@ -91,7 +91,7 @@ from actorjobs.errors import ActorJobsError
 # evaluated for every row and could not use an index.
 REAL_NOW = "(SELECT clock_timestamp())"
 BOUND_NOW = "CAST(:now AS timestamptz)"
-_NOW = select(func.clock_timestamp(type_=UtcDateTime))
+_NOW = text("SELECT clock_timestamp()")
 
 _ID_TEXT = PostgresSchema.id_text.format("id")
 
@@ -689,7 +689,7 @@ class PostgresDialect(Dialect):
         if self.binds_time:
             return self._clock.now()
         [(now,)] = connection.execute(_NOW)
-        return now
+        return PostgresSchema.read_timestamp(now)
 
     def position(self, column: ColumnElement[Any], substring: str) -> ColumnElement[int]:
         return func.strpos(column, substring)
