@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any
 
 from actorjobs._codec import clip
-from actorjobs._engine.actor_start import start_actor
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy, Performer
@@ -200,7 +199,7 @@ class PoolActor:
             self._predecessors.pop()
         while True:
             try:
-                actor = await guard_cancellation(start_actor(make()))
+                actor = await guard_cancellation(_start_with_timeout(make()))
             except asyncio.CancelledError:
                 raise
             except BaseException as error:  # A call to `exit()` in application code must not stop the worker.
@@ -534,3 +533,27 @@ class Pool:
         for actor in actors:
             actor.retire()
         self._retired = [actor for actor in (*self._retired, *actors) if actor.is_running]
+
+
+async def _start_with_timeout(actor: Actor) -> Actor:
+    """Call `on_start` and return the actor.
+
+    Raises:
+        TimeoutError: `on_start` took longer than the actor's `start_timeout`.
+    """
+    deadline = asyncio.timeout(actor.start_timeout)
+    try:
+        async with deadline:
+            await call_with_hooks(actor.on_start)
+    except TimeoutError as error:
+        if not deadline.expired():
+            raise
+        raise start_timeout_error(type(actor), actor.start_timeout) from error
+    return actor
+
+
+def start_timeout_error(kind: type[Actor], seconds: float | None) -> TimeoutError:
+    return TimeoutError(
+        f"Expected {kind.__name__}.on_start() to finish within {seconds:g} s, but it was still running. "
+        f"Increase {kind.__name__}.start_timeout if it needs more time."
+    )

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from actorjobs._engine.actor_start import start_timeout_error
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.pool import start_timeout_error
 from actorjobs._isolation.bootstrap import get_actor_path
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.parent.process import ChildProcess
