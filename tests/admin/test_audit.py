@@ -222,7 +222,7 @@ async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) ->
 def test_principal_reaches_the_history_from_synchronous_code(sqlite_url: str) -> None:
     async def change_run() -> list[tuple[str, str | None]]:
         runs = runtime.runs
-        async with runtime.batch("mails") as batch:
+        async with runtime.batch("emails") as batch:
             run = await batch.dispatch(mail, EMAIL)
         await runs.reschedule(run.id, datetime(2100, 1, 1, tzinfo=UTC))
         await run.cancel()

@@ -120,7 +120,7 @@ async def test_redis_redelivers_a_message_that_never_reached_its_consumer(
         channel.connection._callbacks[queue.name] = die
         asyncio.get_running_loop().call_later(0.5, publish, queue, "one") if waits else publish(queue, "one")
         with pytest.raises(SystemError):
-            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, 0, "me")
+            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, "me")
     other = Connection(valkey_server, transport_options={**options, "visibility_timeout": 0.001})
     consumer = BridgeConsumer(other, queues=[queue.name], take=take, prefetch=1)
     await consumer.open()
@@ -136,7 +136,7 @@ async def test_redis_keeps_a_message_that_arrives_during_a_disconnect(queue: Any
         channel.basic_qos(prefetch_count=1)
         with channel.conn_or_acquire() as blocked_client:
             client_id = str(blocked_client.client_id())
-        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, 0, "me")
+        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, "me")
         receiving = asyncio.create_task(receive)
         await until(lambda: "b" in client.client_list(client_id=[client_id])[0]["flags"])  # "b" is blocked.
         client.pipeline(transaction=False).lpush(queue.name, "one").client_kill_filter(_id=client_id).execute()

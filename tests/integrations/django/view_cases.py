@@ -247,6 +247,12 @@ class Managing(TestCase):
         assert erasure.is_erased == (connection.vendor != "sqlite")
         assert not await runs.list()
 
+    def test_principal_reaches_the_history(self) -> None:
+        run = double.dispatch_sync(1)
+        with aj.acting_as("ann"):
+            runtime.run_sync(run.cancel)
+        assert runtime.run_sync(lambda: runtime.runs.history(run.id))[-1].detail["by"] == "ann"
+
     def test_undiscovered_job_is_reported(self) -> None:
         with self.assertLogs("actorjobs", "WARNING") as logs:
             aj.chain(undiscovered.step()).dispatch_sync()
