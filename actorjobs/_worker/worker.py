@@ -21,7 +21,6 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._model.run import CancelReason
-from actorjobs._support.subprocesses import terminate_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs._worker.deferred import DeferredSettlements
@@ -30,6 +29,7 @@ from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.heartbeat import Heartbeat, VirtualHeartbeat
 from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.subprocesses import terminate_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")
 

@@ -31,11 +31,11 @@ from actorjobs._runtime.internals import get_session, get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._runtime.session import PoolsFailing
 from actorjobs._support import platform
-from actorjobs._support.subprocesses import stop_subprocesses
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
 from actorjobs._worker.recovery.detector import has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry._tracing.tracer import FAILURES
