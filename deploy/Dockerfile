@@ -5,7 +5,7 @@ ARG PYTHON=3.13
 FROM python:${PYTHON}-slim AS build
 ARG EXTRAS=postgres,rabbitmq,otel,uvloop
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY actorjobs actorjobs
 COPY examples/signups.jsonl examples/signups.jsonl
 RUN python -m venv /opt/actorjobs \

@@ -61,6 +61,13 @@ def test_distributions_contain_exactly_the_expected_files(packages: tuple[Path, 
     assert not [name for name in source | installed if "__pycache__" in name or name.endswith((".db", ".pyc"))]
 
 
+def test_description_has_no_relative_links(packages: tuple[Path, Path]) -> None:
+    with zipfile.ZipFile(packages[1]) as archive:
+        metadata = archive.read(f"actorjobs-{__version__}.dist-info/METADATA").decode()
+    assert "`pip install actorjobs`" in metadata
+    assert metadata.count("](") == metadata.count("](https://")
+
+
 def test_distributions_pass_twine_check(packages: tuple[Path, Path]) -> None:
     run(sys.executable, "-m", "twine", "check", "--strict", *packages)
 

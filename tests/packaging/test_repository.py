@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -53,3 +54,14 @@ def test_files_match_their_schema(schema: str, pattern: str) -> None:
         check=False,
     )
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_notice_identifies_the_vendored_script() -> None:
+    [script] = ROOT.glob("actorjobs/**/*.min.js")
+    assert sha256(script.read_bytes()).hexdigest() in (ROOT / "NOTICE").read_text(encoding="utf-8")
+
+
+def test_ruff_exceptions_name_existing_paths() -> None:
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    patterns = [pattern.lstrip("!") for pattern in config["tool"]["ruff"]["lint"]["per-file-ignores"]]
+    subprocess.run(["bash", "-c", f"ls -d {' '.join(patterns)}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)

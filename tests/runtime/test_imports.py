@@ -132,7 +132,7 @@ def test_type_checkers_see_the_names_that_a_package_exports(package: ModuleType)
     declared = {
         alias.name: getattr(import_module(str(node.module)), alias.name)
         for node in ast.walk(ast.parse(inspect.getsource(package)))
-        if isinstance(node, ast.ImportFrom)
+        if isinstance(node, ast.ImportFrom) and node.module != package.__name__
         for alias in node.names
     }
     available = {name: getattr(package, name) for name in dir(package) if not name.startswith("_")}

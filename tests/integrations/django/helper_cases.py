@@ -105,7 +105,7 @@ class Helpers(TestCase):
                 fail.enqueue()
         with InlineDispatcher(on_error=lambda error, job: None):
             result = fail.enqueue()
-        assert (result.status, result.errors[0].exception_class) == ("FAILED", Declined)
+        assert (result.status, result.errors[0].exception_class) == ("READY", Declined)  # It has a retry left.
 
     def test_recorded_tasks(self) -> None:
         with RecordingDispatcher() as recorded:

@@ -1,6 +1,6 @@
-"""The script that created `store.sql` and `messages.json` with release 0.1.0.
+"""Create `store.sql` and `messages.json` in a new directory for the current version.
 
-    python -m tests.compatibility.v0_1_0.create
+    python -m tests.compatibility.releases.create
 
 Each run has a `case` in its metadata, by which the test finds it.
 """
@@ -18,8 +18,8 @@ import actorjobs as aj
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.rabbitmq.confirms import build_properties
 from actorjobs._model import tracestate
-from tests.compatibility.v0_1_0 import jobs
-from tests.compatibility.v0_1_0.jobs import DELAY_SECONDS, append, echo, flaky, insert, ledger, order, reindex, stream
+from tests.compatibility.releases import jobs
+from tests.compatibility.releases.jobs import DELAY_SECONDS, append, echo, flaky, insert, ledger, order, reindex, stream
 
 
 def case(name: str, job: Any, **options: Any) -> Any:
@@ -56,6 +56,13 @@ async def dispatch_features(runtime: aj.Runtime) -> None:
     await runtime.schedules.put(aj.Schedule("report", job=case("tick", echo).envelope("tick"), cron="15 0 * * *"))
 
 
+async def dispatch_features_of_0_2() -> None:
+    await case("compensated", jobs.trip).dispatch()
+    await case("unique with a default", jobs.render, delay=DELAY_SECONDS).dispatch(7)
+    for number in (1, 2):
+        await case(f"held {number}", jobs.transfer).dispatch("savings", number)
+
+
 def dump(path: Path) -> str:
     with closing(sqlite3.connect(path)) as live, closing(sqlite3.connect(":memory:")) as copy:
         live.backup(copy)
@@ -72,6 +79,7 @@ async def create(path: Path) -> str:
         await runtime.queues.pause("paused")
         await dispatch_states(runtime)
         await dispatch_features(runtime)
+        await dispatch_features_of_0_2()
         await clock.advance(minutes=2)
         text = dump(path)
         await clock.advance(DELAY_SECONDS)  # Let the running handler end, so that the runtime can close.
@@ -107,9 +115,11 @@ def create_messages() -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    if aj.__version__ != "0.1.0":
-        sys.exit(f"Expected actorjobs 0.1.0, got {aj.__version__}. Create a new directory for this release instead.")
+    target = Path(__file__).with_name("v" + aj.__version__.replace(".", "_"))
+    if target.exists():
+        sys.exit(f"{target} already exists. Never regenerate the files of a published release.")
     with tempfile.TemporaryDirectory() as directory:
         text = asyncio.run(create(Path(directory) / "store.db"))
-    Path(__file__).with_name("store.sql").write_text(text, encoding="utf-8")
-    Path(__file__).with_name("messages.json").write_text(json.dumps(create_messages(), indent=1) + "\n", "utf-8")
+    target.mkdir()
+    (target / "store.sql").write_text(text, encoding="utf-8")
+    (target / "messages.json").write_text(json.dumps(create_messages(), indent=1) + "\n", "utf-8")

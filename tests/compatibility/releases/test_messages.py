@@ -1,4 +1,4 @@
-"""This release reads the job messages of a 0.1.0 `Producer`, with the header names of 0.2.0."""
+"""This release reads the job messages of each release's `Producer`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,13 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq.intake import read_job_message
 from actorjobs._runtime.external.recorder import JobRecorder
 from actorjobs._runtime.internals import get_session
-from tests.compatibility.v0_1_0 import jobs
+from tests.compatibility.releases import jobs
 
-MESSAGES = json.loads(Path(__file__).with_name("messages.json").read_text(encoding="utf-8"))
+MESSAGES = {
+    f"{path.parent.name} {name}": message
+    for path in sorted(Path(__file__).parent.glob("*/messages.json"))
+    for name, message in json.loads(path.read_text(encoding="utf-8")).items()
+}
 
 
 @pytest.mark.parametrize("name", MESSAGES)

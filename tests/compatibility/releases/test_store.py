@@ -1,4 +1,4 @@
-"""This release opens, upgrades, and finishes a store that release 0.1.0 wrote."""
+"""This release opens, upgrades, and finishes the store that each release wrote."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ import sqlalchemy as sa
 
 import actorjobs as aj
 from actorjobs._store.sql.migrate import upgrade
+from tests.compatibility.releases import jobs
 from tests.compatibility.schemas import build_schema, describe_schema
-from tests.compatibility.v0_1_0 import jobs
 from tests.support.waiting import TIMEOUT_SECONDS
 
+STORES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/store.sql"))}
 STATES = ("scheduled", "queued", "running", "retrying", "succeeded", "dead_lettered", "canceled", "expired")
 RESULTS = {
     **{state: state for state in STATES},
@@ -39,7 +40,7 @@ REMAINING_CALLS = [
     *("entry 1", "entry 2", "entry 3", "chunk [1, 2, 3]", "tick"),
     *("reindexed 7" for _ in jobs.UNIQUE_RULES),
 ]
-"""The side effects that release 0.1.0 had not yet performed."""
+"""The side effects that the release had not yet performed."""
 
 
 @pytest.fixture
@@ -47,10 +48,10 @@ def clock() -> aj.VirtualClock:
     return aj.VirtualClock(jobs.CREATED_AT + timedelta(minutes=3))
 
 
-@pytest.fixture
-def store_url(tmp_path: Path) -> str:
+@pytest.fixture(params=STORES)
+def store_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     with closing(sqlite3.connect(tmp_path / "store.db")) as connection:
-        connection.executescript(Path(__file__).with_name("store.sql").read_text(encoding="utf-8"))
+        connection.executescript(STORES[request.param].read_text(encoding="utf-8"))
     return f"sqlite:///{tmp_path}/store.db"
 
 
@@ -102,15 +103,29 @@ async def test_runs_finish_without_repeating_work(store_url: str, clock: aj.Virt
             await runtime.runs.retry(cases[state].id)
         await clock.advance(minutes=15)
 
-        assert {name: run.result for name, run in (await read_cases(runtime)).items()} == RESULTS
+        assert {name: run.result for name, run in (await read_cases(runtime)).items() if name in RESULTS} == RESULTS
         assert [batch.state for batch in await runtime.batches.list()] == [aj.types.BatchState.SUCCEEDED]
     assert sorted(jobs.calls) == sorted(REMAINING_CALLS)
     assert [call for call in jobs.calls if call.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
 
 
+@pytest.mark.parametrize("store_url", sorted(STORES.keys() - {"v0_1_0"}), indirect=True)
+async def test_guarantees_of_0_2_still_hold(store_url: str, clock: aj.VirtualClock) -> None:
+    jobs.calls.clear()
+    async with jobs.make_runtime(store_url, clock) as runtime:
+        cases = await read_cases(runtime)
+        assert (await jobs.render.dispatch(7)).id == cases["unique with a default"].id
+        with pytest.raises(aj.RunStateConflict, match="compensat"):
+            await runtime.runs.retry(cases["compensated"].id)
+        await clock.settle()
+        await runtime.runs.retry(cases["held 1"].id)
+        await clock.settle()
+    assert jobs.calls == ["transfer 1", "transfer 2"]
+
+
 @pytest.mark.long
 async def test_running_run_resumes_from_its_checkpoint(store_url: str, client: aj.Runtime) -> None:
-    """The run is rescued when the lease of the 0.1.0 worker has expired."""
+    """The run is rescued when the lease of the old worker has expired."""
     running = (await read_cases(client))["running"]
     async with jobs.make_runtime(store_url, aj.SystemClock()) as runtime:
         assert (await runtime.runs.wait(running.id, TIMEOUT_SECONDS)).result == "resumed at page 7"

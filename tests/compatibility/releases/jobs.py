@@ -1,4 +1,4 @@
-"""The jobs in the 0.1.0 store and messages. They stand for an application that is not changed during an upgrade."""
+"""The jobs in the stores and messages of each release. They stand for an application that an upgrade leaves as is."""
 
 from contextlib import nullcontext
 from datetime import UTC, datetime
@@ -45,7 +45,7 @@ async def flaky(ctx: aj.JobContext, text: str) -> str:
 
 
 @aj.job("stream")
-async def stream(ctx: aj.JobContext[aj.Clock]) -> str:
+async def stream(ctx: aj.JobContext[aj.types.Clock]) -> str:
     if not ctx.state:
         await ctx.write_stream("first")
         await ctx.checkpoint(page=7)
@@ -93,6 +93,32 @@ async def reindex(document: int) -> int:
     return document
 
 
+@aj.job("transfer", limits=aj.Ordered(by="account", on_dead_letter="hold"))
+async def transfer(ctx: aj.JobContext, account: str, entry: int) -> None:
+    if entry == 1 and ctx.attempt == 1:
+        raise aj.Fail("The dead letter holds its key.")
+    calls.append(f"transfer {entry}")
+
+
+@aj.job("trip")
+async def trip(ctx: aj.DurableContext) -> None:
+    async def record(step: str) -> None:
+        if step == "pay":
+            raise aj.Fail("The card was declined.")
+
+    await ctx.step("book", record, "book")
+    try:
+        await ctx.step("pay", record, "pay")
+    except aj.StepFailed:
+        await ctx.step("unbook", record, "unbook")
+        raise
+
+
+@aj.job("render", version=2, unique=aj.Unique())
+async def render(document: int, locale: str = "en") -> None:
+    """Do nothing. The unique key includes the version, and omits the default."""
+
+
 class Export(aj.Job[Row, None]):
     name = "export"
     version = 2
@@ -101,6 +127,6 @@ class Export(aj.Job[Row, None]):
     async def perform(self, payload: Row, ctx: aj.JobContext) -> None: ...
 
 
-def make_runtime(store: str, clock: aj.Clock) -> aj.Runtime:
-    jobs = [echo, append, flaky, stream, order, ledger, insert, summarize, reindex]
+def make_runtime(store: str, clock: aj.types.Clock) -> aj.Runtime:
+    jobs = [echo, append, flaky, stream, order, ledger, insert, summarize, reindex, transfer, trip, render]
     return aj.Runtime(store=store, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))

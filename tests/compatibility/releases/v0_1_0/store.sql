@@ -14,11 +14,11 @@ CREATE TABLE actorjobs_attempts (
 	log TEXT, 
 	PRIMARY KEY (run_id, number)
 );
-INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB01165D7501A9350DF6C82BFEBB',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/2','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/v0_1_0/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',X'25BF3AEB224B6E64',NULL,NULL);
-INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB01166170D28471C1EB099E83F8',1,'failed','dead_lettered',1767225600000000,1767225600000000,'old-worker','default/3','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/v0_1_0/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',X'5445BD18584F6692',NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB01165D7501A9350DF6C82BFEBB',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/2','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/releases/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',X'25BF3AEB224B6E64',NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB01166170D28471C1EB099E83F8',1,'failed','dead_lettered',1767225600000000,1767225600000000,'old-worker','default/3','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/releases/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',X'5445BD18584F6692',NULL,NULL);
 INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB01169D72FFB514259432A68A3A',1,'suspended','scheduled',1767225600000000,1767225600000000,'old-worker','default/5',NULL,X'DBAC7A5001FD4A5E',NULL,NULL);
 INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB0116A07ECD84BB32FDD7CE5E8A',1,'suspended','scheduled',1767225600000000,1767225600000000,'old-worker','default/6',NULL,X'44056F8A08D9966D',NULL,NULL);
-INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB0117117CAA94F69CA7189FAE8A',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/9','{"name":"ConnectionError","message":"The later entries wait for this one.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/v0_1_0/jobs.py\", line 73, in ledger\n    raise ConnectionError(\"The later entries wait for this one.\")\nConnectionError: The later entries wait for this one.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":73,"function":"ledger","first_line":71,"code":["async def ledger(ctx: aj.JobContext, account: str, entry: int) -> int:","    if entry == 1 and ctx.attempt == 1:","        raise ConnectionError(\"The later entries wait for this one.\")","    calls.append(f\"entry {entry}\")"]}]}',X'0BF6FE691DF96AF9',NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2BB0117117CAA94F69CA7189FAE8A',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/9','{"name":"ConnectionError","message":"The later entries wait for this one.","stack":"Traceback (most recent call last):\n  File \"/app/tests/compatibility/releases/jobs.py\", line 73, in ledger\n    raise ConnectionError(\"The later entries wait for this one.\")\nConnectionError: The later entries wait for this one.\n","frames":[{"file":"tests/compatibility/v0_1_0/jobs.py","line":73,"function":"ledger","first_line":71,"code":["async def ledger(ctx: aj.JobContext, account: str, entry: int) -> int:","    if entry == 1 and ctx.attempt == 1:","        raise ConnectionError(\"The later entries wait for this one.\")","    calls.append(f\"entry {entry}\")"]}]}',X'0BF6FE691DF96AF9',NULL,NULL);
 CREATE TABLE actorjobs_audit_log (
 	id INTEGER NOT NULL, 
 	namespace VARCHAR(64) NOT NULL, 
@@ -70,7 +70,7 @@ CREATE TABLE actorjobs_batches (
 	deleted_failed INTEGER DEFAULT '0' NOT NULL, 
 	PRIMARY KEY (id)
 );
-INSERT INTO "actorjobs_batches" VALUES(X'01A2BB0116BC7B5584120BF7284D97CE','default','','import',NULL,NULL,NULL,'running','[{"v":1,"id":"01a2bb01-16ca-73f7-9a1e-03f2e985ba81","job":"summarize","version":1,"queue":"default","payload":{},"constructor_args":{},"tenant":null,"traceparent":"00-613a2f09d84904d36b8358cc8e8fc90f-be5e5569a26f74f9-01","tracestate":null,"baggage":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"parent":null,"batch":"then:01a2bb01-16bc-7b55-8412-0bf7284d97ce","after":[],"replay_of":null,"replay_if":null,"deduplication_key":null,"replay_from":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"callback"},"script":"tests.compatibility.v0_1_0.jobs:summarize","partition_key":"5"}]',NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL,NULL,0,0);
+INSERT INTO "actorjobs_batches" VALUES(X'01A2BB0116BC7B5584120BF7284D97CE','default','','import',NULL,NULL,NULL,'running','[{"v":1,"id":"01a2bb01-16ca-73f7-9a1e-03f2e985ba81","job":"summarize","version":1,"queue":"default","payload":{},"constructor_args":{},"tenant":null,"traceparent":"00-613a2f09d84904d36b8358cc8e8fc90f-be5e5569a26f74f9-01","tracestate":null,"baggage":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"parent":null,"batch":"then:01a2bb01-16bc-7b55-8412-0bf7284d97ce","after":[],"replay_of":null,"replay_if":null,"deduplication_key":null,"replay_from":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"callback"},"script":"tests.compatibility.releases.jobs:summarize","partition_key":"5"}]',NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL,NULL,0,0);
 CREATE TABLE actorjobs_dependencies (
 	depends_on_id BLOB CHECK (depends_on_id IS NULL OR (typeof(depends_on_id) = 'blob' AND length(depends_on_id) = 16)) NOT NULL, 
 	dependent_id BLOB CHECK (dependent_id IS NULL OR (typeof(dependent_id) = 'blob' AND length(dependent_id) = 16)) NOT NULL, 
@@ -102,15 +102,15 @@ CREATE TABLE actorjobs_jobs (
 	script TEXT NOT NULL, 
 	PRIMARY KEY (namespace, name)
 );
-INSERT INTO "actorjobs_jobs" VALUES('default','append','tests.compatibility.v0_1_0.jobs:append');
-INSERT INTO "actorjobs_jobs" VALUES('default','echo','tests.compatibility.v0_1_0.jobs:echo');
-INSERT INTO "actorjobs_jobs" VALUES('default','flaky','tests.compatibility.v0_1_0.jobs:flaky');
-INSERT INTO "actorjobs_jobs" VALUES('default','insert','tests.compatibility.v0_1_0.jobs:insert');
-INSERT INTO "actorjobs_jobs" VALUES('default','ledger','tests.compatibility.v0_1_0.jobs:ledger');
-INSERT INTO "actorjobs_jobs" VALUES('default','order','tests.compatibility.v0_1_0.jobs:order');
-INSERT INTO "actorjobs_jobs" VALUES('default','reindex','tests.compatibility.v0_1_0.jobs:reindex');
-INSERT INTO "actorjobs_jobs" VALUES('default','stream','tests.compatibility.v0_1_0.jobs:stream');
-INSERT INTO "actorjobs_jobs" VALUES('default','summarize','tests.compatibility.v0_1_0.jobs:summarize');
+INSERT INTO "actorjobs_jobs" VALUES('default','append','tests.compatibility.releases.jobs:append');
+INSERT INTO "actorjobs_jobs" VALUES('default','echo','tests.compatibility.releases.jobs:echo');
+INSERT INTO "actorjobs_jobs" VALUES('default','flaky','tests.compatibility.releases.jobs:flaky');
+INSERT INTO "actorjobs_jobs" VALUES('default','insert','tests.compatibility.releases.jobs:insert');
+INSERT INTO "actorjobs_jobs" VALUES('default','ledger','tests.compatibility.releases.jobs:ledger');
+INSERT INTO "actorjobs_jobs" VALUES('default','order','tests.compatibility.releases.jobs:order');
+INSERT INTO "actorjobs_jobs" VALUES('default','reindex','tests.compatibility.releases.jobs:reindex');
+INSERT INTO "actorjobs_jobs" VALUES('default','stream','tests.compatibility.releases.jobs:stream');
+INSERT INTO "actorjobs_jobs" VALUES('default','summarize','tests.compatibility.releases.jobs:summarize');
 CREATE TABLE actorjobs_limit_keys (
 	name VARCHAR(128) NOT NULL, 
 	namespace VARCHAR(64) NOT NULL, 
@@ -279,7 +279,7 @@ CREATE TABLE actorjobs_schedules (
 	last_error TEXT, 
 	PRIMARY KEY (namespace, name)
 );
-INSERT INTO "actorjobs_schedules" VALUES('default','report','{"cron":"15 0 * * *","tz":"UTC","every":null,"misfire":"one","overlap":"allow","jitter":0.0}','{"v":1,"job":"echo","version":1,"queue":"default","payload":{"text":"tick"},"constructor_args":{},"tenant":null,"tracestate":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"batch":null,"after":[],"replay_of":null,"replay_if":null,"deduplication_key":null,"replay_from":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"tick"},"script":"tests.compatibility.v0_1_0.jobs:echo","partition_key":"5"}',0,NULL,NULL,1767226500000000,1767226500000000,NULL,NULL,NULL,0,NULL);
+INSERT INTO "actorjobs_schedules" VALUES('default','report','{"cron":"15 0 * * *","tz":"UTC","every":null,"misfire":"one","overlap":"allow","jitter":0.0}','{"v":1,"job":"echo","version":1,"queue":"default","payload":{"text":"tick"},"constructor_args":{},"tenant":null,"tracestate":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"batch":null,"after":[],"replay_of":null,"replay_if":null,"deduplication_key":null,"replay_from":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"tick"},"script":"tests.compatibility.releases.jobs:echo","partition_key":"5"}',0,NULL,NULL,1767226500000000,1767226500000000,NULL,NULL,NULL,0,NULL);
 CREATE TABLE actorjobs_schema (
 	version_num VARCHAR(32) NOT NULL, 
 	CONSTRAINT actorjobs_schema_pkc PRIMARY KEY (version_num)
