@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import re
-import sqlite3
 from typing import Any
 
 from actorjobs._store.sql.error_codes import Code, ErrorCodes
 
+_LOCK_CODES = (5, 6)
+"""`SQLITE_BUSY` and `SQLITE_LOCKED`. Loading a backend must not import its driver."""
 _SCHEMA_MISMATCH = re.compile(r"no such (table|column|index): |table \S+ has no column named ")
 
 
 def is_lock_error(error: BaseException | None) -> bool:
     """Return `True` if another connection has locked the database or its `-turn` file."""
     primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return isinstance(error, BlockingIOError) or primary_code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+    return isinstance(error, BlockingIOError) or primary_code in _LOCK_CODES
 
 
 def _read_code(error: Any) -> Code:
