@@ -28,8 +28,8 @@ from actorjobs._admin.filters import (
     to_utc,
 )
 from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing, RunSync
-from actorjobs._admin.tail import Change, Tail
-from actorjobs._admin.waiting import RunWaiter
+from actorjobs._admin.watch.tail import Change, Tail
+from actorjobs._admin.watch.waiting import RunWaiter
 from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.results import Results

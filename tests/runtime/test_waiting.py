@@ -10,7 +10,8 @@ from functools import partial
 import pytest
 
 import actorjobs as aj
-from actorjobs._admin import batches, waiting
+from actorjobs._admin import batches
+from actorjobs._admin.watch import waiting
 from actorjobs._engine import results
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._support.pacing import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_time

@@ -15,7 +15,7 @@ import typer
 
 from actorjobs._admin.diagnostics.explain import find_resumptions
 from actorjobs._admin.filters import parse_time
-from actorjobs._admin.tail import Change
+from actorjobs._admin.watch.tail import Change
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, require_store
 from actorjobs._cli.interrupts import ignore_interrupts

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from actorjobs._admin.diagnostics.explain import Explanation, describe_last_error
-from actorjobs._admin.tail import Reported, new_entries
+from actorjobs._admin.watch.tail import Reported, new_entries
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services

@@ -1,0 +1,1 @@
+"""Follow runs as they change."""
