@@ -83,7 +83,7 @@ class Audit:
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
-        await self._guard.runs()
+        await self._guard.require("read")
         actions = None if action is None else [action]
         return await self._entries.list(
             limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=actions
@@ -104,7 +104,7 @@ class Audit:
         """
         since = to_utc("since", since)
         cursor = None
-        await self._guard.runs()
+        await self._guard.require("read")
         while page := await self._entries.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
             for entry in page:
                 yield entry
@@ -130,7 +130,7 @@ class Audit:
             raise InvalidOption(
                 "before must be a datetime, got None. Pass a time such as datetime.now(UTC) - timedelta(days=365)."
             )
-        await self._guard.batch("delete", None)
+        await self._guard.require("delete")
         count = await self._entries.purge(until)
         deleted = count
         while count == PURGE_BATCH_SIZE:

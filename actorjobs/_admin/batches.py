@@ -246,7 +246,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
         info = await self.get(batch_id)
-        await self._guard.batch("cancel", info.tenant)
+        await self._guard.require("cancel", tenant=info.tenant)
         await self._seal(batch_id)
         await self._audit.record_done("seal", f"batch {batch_id}", tenant=info.tenant)
         return await self.get(batch_id)
@@ -269,7 +269,7 @@ class Batches:
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
         info = await self._store.batches.get(batch_id)
-        await self._guard.runs(tenant=info.tenant)
+        await self._guard.require("read", tenant=info.tenant)
         return info
 
     async def list(
@@ -314,7 +314,7 @@ class Batches:
         with slot_loan.get():
             while True:
                 info = await poll(batch_id)
-                await self._guard.runs(tenant=info.tenant)
+                await self._guard.require("read", tenant=info.tenant)
                 if info != previous:
                     yield info
                 if info.ended_at is not None:
@@ -345,7 +345,7 @@ class Batches:
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
         for tenant in (await self._store.batches.tenants([batch_id])).values() if self._guard.is_enabled else ():
-            await self._guard.runs(tenant=tenant)
+            await self._guard.require("read", tenant=tenant)
         where = RunFilter(batch=batch_id, state=(state,))
         page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
         runs = list(page)
@@ -373,7 +373,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
         info = await self.get(batch_id)
-        await self._guard.batch("cancel", info.tenant)
+        await self._guard.require("cancel", tenant=info.tenant)
         check_strings(reason=reason)
         await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         if info.ended_at is None:
@@ -409,7 +409,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `retry` action.
         """
         info = await self.get(batch_id)
-        await self._guard.batch("retry", info.tenant)
+        await self._guard.require("retry", tenant=info.tenant)
         check_strings(reason=reason)
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
@@ -425,7 +425,7 @@ class Batches:
         await self._store.dependencies.resume(batch_id)
         nested: list[str] = []
         for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
-            await self._guard.batch("retry", (await self.get(child_id)).tenant)
+            await self._guard.require("retry", tenant=(await self.get(child_id)).tenant)
             nested += await self._resume(child_id, holds)
         return [*nested, batch_id]
 

@@ -338,7 +338,7 @@ class Bulk:
 
     async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:
-            await self._guard.run(action, run)
+            await self._guard.require_on(action, run)
         except PolicyDenied:
             return False
         return True

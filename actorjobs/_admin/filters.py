@@ -150,7 +150,7 @@ async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
 
 async def authorize_listing(guard: Guard, where: RunFilter) -> None:
     """Raise `PolicyDenied` if listing is denied. Several names require access to any name."""
-    await guard.runs(tenant=only_name(where.tenant), job=only_name(where.job), queue=only_name(where.queue))
+    await guard.require("read", tenant=only_name(where.tenant), job=only_name(where.job), queue=only_name(where.queue))
 
 
 def select_jobs(

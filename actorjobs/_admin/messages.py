@@ -13,7 +13,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
-from actorjobs._jobs.durable.values import hidden_fields_of, message_codec
+from actorjobs._jobs.durable.values import encode_names, message_codec
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
 from actorjobs._model.principal import current_principal
@@ -130,7 +130,7 @@ class MessageSender:
             aliases=_names(definition),
             name=name,
             value=text,
-            hidden_fields=hidden_fields_of(codec),
+            hidden_fields=encode_names(codec.hidden_fields),
             key=key,
             sender=_sender(),
             expires_in=expires_in,
@@ -143,12 +143,12 @@ class MessageSender:
             definition = self._jobs.get(recipient.job)
             run_id = await self._inbox.find_by_key(recipient, _names(definition)) if guard.is_enabled else None
             if run_id is None:
-                await guard.schedule("send", recipient)
+                await guard.require_on("send", recipient)
                 return definition
             recipient = run_id
         run = run or await self._get_run(recipient)
-        await guard.run("read", run)
-        await guard.run("send", run)
+        await guard.require_on("read", run)
+        await guard.require_on("send", run)
         return self._jobs.get(run.job)
 
 

@@ -224,7 +224,7 @@ class Privacy:
         )
         actions: set[Action] = {"read", action}
         for required in actions:
-            await self._guard.batch(required, tenant)
+            await self._guard.require(required, tenant=tenant)
         await self._store.privacy.search(search)
         # A job that performs the erasure must not cancel itself.
         with suppress(ContextMissing):
@@ -232,7 +232,7 @@ class Privacy:
         for page in batched(_select(search, "run"), PAGE_SIZE) if self._guard.is_enabled else ():
             for run in await self._fetch_runs(page):
                 for required in actions:
-                    await self._guard.run(required, run)
+                    await self._guard.require_on(required, run)
         return search
 
     async def _record_audit_entry(self, action: str, search: Search, reason: str | None) -> None:

@@ -43,7 +43,7 @@ class Queues:
             PolicyDenied: The policy does not allow the change.
         """
         check_queue_name(name)
-        await self._services.guard.queue(name)
+        await self._services.guard.require("pause", queue=name)
         declared = self._services.registry.queue_names
         if name in declared:
             return
@@ -63,7 +63,7 @@ class Queues:
         Raises:
             PolicyDenied: The policy does not allow listing all runs.
         """
-        await self._services.guard.runs()
+        await self._services.guard.require("read")
         return await list_queues(self._store, self._services.notifier, self._services.registry.queue_names)
 
     async def pause(self, name: str, *, reason: str | None = None) -> QueueInfo:

@@ -158,7 +158,7 @@ class Runs:
         """
         run = await self._read(str(run_id))
         if self._guard.is_enabled:
-            await self._guard.run("read", run)
+            await self._guard.require_on("read", run)
         return run
 
     async def list(
@@ -411,13 +411,13 @@ class Runs:
         """
         check_strings(reason=reason)
         before = await self._store.runs.get(run_id)
-        await self._guard.run("cancel", before)
+        await self._guard.require_on("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
         groups = list(batched(descendants, MAX_PAGE_SIZE))
         for group in groups if self._guard.is_enabled else ():
             for child in await self._store.runs.get_each(group):
                 if isinstance(child, Run):
-                    await self._guard.run("cancel", child)
+                    await self._guard.require_on("cancel", child)
         run = (await self._cancel([before.id], reason, force=force, single=True)).get(before.id)
         if isinstance(run, Run):
             await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason)
@@ -565,7 +565,7 @@ class Runs:
             changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
         envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.traceparent))
         if self._guard.is_enabled:
-            await self._guard.run("replay", await self._store.runs.get(run_id), envelope)
+            await self._guard.require_on("replay", await self._store.runs.get(run_id), envelope)
         new_id = (await self._accept(envelope)).run_id
         target = f"run {run_id} of {original.job}, as run {new_id}" + ("" if payload is None else " with a new payload")
         await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=original.tenant)
@@ -980,7 +980,7 @@ class Runs:
             PolicyDenied: The policy denies the `delete` action.
         """
         run = await self._store.runs.get(run_id)
-        await self._guard.run("delete", run)
+        await self._guard.require_on("delete", run)
         await self._store.runs.delete(run_id)
         self._events.run_changed("deleted", run)
         await self._audit.record_for_run(run, "delete")
@@ -1179,7 +1179,7 @@ class Runs:
     async def _check_allowed(self, action: Action, run_id: str) -> None:
         """Raise `PolicyDenied` unless the policy allows the action on the run."""
         if self._guard.is_enabled:
-            await self._guard.run(action, await self._store.runs.get(run_id))
+            await self._guard.require_on(action, await self._store.runs.get(run_id))
 
 
 async def dispatch_replay(runs: Runs, run_id: str, *, reason: str | None, payload: Any = None) -> str:

@@ -111,7 +111,7 @@ class Schedules:
             The schedules that the policy allows reading.
         """
         schedules = await self._store.schedules.list()
-        return [schedule for schedule in schedules if await self._guard.may_see(schedule)]
+        return [schedule for schedule in schedules if await self._guard.may_read(schedule)]
 
     async def get(self, name: str) -> ScheduleInfo:
         """Fetch a schedule.
@@ -127,7 +127,7 @@ class Schedules:
             PolicyDenied: The policy denies the `read` action.
         """
         schedule = await self._store.schedules.get(name)
-        await self._guard.schedule("read", schedule)
+        await self._guard.require_on("read", schedule)
         return schedule
 
     async def pause(self, name: str, *, reason: str | None = None) -> ScheduleInfo:
@@ -146,7 +146,7 @@ class Schedules:
             PolicyDenied: The policy denies the `pause` action.
         """
         check_strings(reason=reason)
-        await self._guard.schedule("pause", await self._store.schedules.get(name))
+        await self._guard.require_on("pause", await self._store.schedules.get(name))
         paused = await self._store.schedules.pause(name, reason)
         await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
         return paused
@@ -164,7 +164,7 @@ class Schedules:
             UnknownSchedule: The schedule does not exist.
             PolicyDenied: The policy denies the `pause` action.
         """
-        await self._guard.schedule("pause", await self._store.schedules.get(name))
+        await self._guard.require_on("pause", await self._store.schedules.get(name))
         resumed = await self._store.schedules.resume(name)
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
@@ -183,7 +183,7 @@ class Schedules:
             PolicyDenied: The policy denies the `delete` action.
         """
         schedule = await self._store.schedules.get(name)
-        await self._guard.schedule("delete", schedule)
+        await self._guard.require_on("delete", schedule)
         if schedule.is_declared and not force:
             raise InvalidOption(
                 f"Schedule {name!r} is declared in code, so the next worker to start would recreate it. "

@@ -25,7 +25,7 @@ from pydantic_core import PydanticSerializationError
 
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
-from actorjobs._codec.secret_fields import secret_fields
+from actorjobs._codec.secret_fields import no_repr_fields, secret_fields
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE
 from actorjobs._codec.validation_errors import explain
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid
@@ -231,8 +231,13 @@ class TypeCodec:
         self._validator = adapter.validator
         self._may_change = RoundTripRisk(adapter.core_schema)
         self._allow_untyped = allow_untyped and self._may_change.has_untyped_parts
-        self.secret_names = _secret_names(adapter, what)
+        self._secret_names = _secret_names(adapter, what)
         """The names of secret fields at any depth, or `""` for a secret root value."""
+
+    @cached_property
+    def hidden_fields(self) -> frozenset[str]:
+        """The names of the fields to redact: secrets and fields with `repr=False`."""
+        return self._secret_names | no_repr_fields(self.annotation)
 
     def with_limit(self, limit: int) -> TypeCodec:
         """Return a codec for the same type that accepts up to `limit` bytes."""
@@ -259,7 +264,7 @@ class TypeCodec:
             if b"null" in raw and not is_trivially_valid(value):  # Pydantic writes NaN as null in an `Any` field.
                 _reject_invalid(value, self._what, self._error, with_pydantic=True)
         received = self.decode(raw)
-        if self.secret_names and b"**********" in raw:
+        if self._secret_names and b"**********" in raw:
             raise self._error(
                 f"{self._what} contains a secret that is serialized as asterisks. "
                 "Its serializer must return the real value."

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass
 from functools import cache, cached_property
-from inspect import Parameter, isclass
-from typing import Annotated, Any, NotRequired, Required, TypeGuard, cast, get_args, get_origin, get_type_hints
+from inspect import Parameter
+from typing import Annotated, Any, NotRequired, Required, cast, get_args, get_origin
 
-from pydantic import BaseModel, Field, GetCoreSchemaHandler, PydanticUserError, RootModel, TypeAdapter
-from pydantic.dataclasses import dataclass as pydantic_dataclass
-from pydantic.fields import FieldInfo
+from pydantic import BaseModel, GetCoreSchemaHandler, PydanticUserError, RootModel, TypeAdapter
 from pydantic_core import to_jsonable_python
-from typing_extensions import TypedDict, is_typeddict
+from typing_extensions import TypedDict
 
 from actorjobs._codec import LIMITS, TypeCodec, decode, encode_each
+from actorjobs._codec.secret_fields import get_fields
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.options.unique import digest_default
 from actorjobs._support.annotations import resolve_alias
@@ -332,7 +331,7 @@ def _find_defaults(annotation: Any, prefix: str, parents: tuple[Any, ...] = ()) 
     if annotation in parents or get_origin(annotation) in (dict, Mapping):
         return
     parents = (*parents, annotation)
-    for name, info in _get_fields(annotation).items():
+    for name, info in get_fields(annotation).items():
         is_constant = info.default_factory in (list, dict, set, tuple)
         yield prefix + name, info.get_default(call_default_factory=True) if is_constant else info.default
         yield from _find_defaults(info.annotation, f"{prefix}{name}.", parents)
@@ -350,63 +349,6 @@ def _digest_defaults(defaults: Iterable[tuple[str, Any]]) -> dict[str, str]:
             digest = ""
         digests[path] = digest if digests.get(path, digest) == digest else ""
     return {path: digest for path, digest in digests.items() if digest}
-
-
-def no_repr_fields(annotation: Any) -> set[str]:
-    """Return the names of all fields with `repr=False` in a type, at any depth."""
-    names: set[str] = set()
-    seen: list[Any] = []
-    types = [annotation]
-    for current in map(resolve_alias, types):  # The list grows as nested types are discovered.
-        if current in seen:
-            continue
-        seen.append(current)
-        fields = _get_fields(current)
-        hints = _get_hints(current)
-        no_repr = [(name, info) for name, info in fields.items() if not info.repr]
-        no_repr += [
-            (name, marker) for name, hint in hints.items() for marker in _find_metadata(hint) if _is_no_repr(marker)
-        ]
-        names |= {name for field, info in no_repr for name in (field, info.alias) if name}
-        types += [info.annotation for info in fields.values()]
-        types += (get_origin(current), *get_args(current), *hints.values())
-    return names
-
-
-def _find_metadata(annotation: Any) -> Sequence[Any]:
-    """Return all `Annotated` metadata, including inside wrappers such as `Required`."""
-    marks = getattr(annotation, "__metadata__", ())
-    return [*marks, *(marker for part in get_args(annotation) for marker in _find_metadata(part))]
-
-
-def _is_no_repr(marker: object) -> TypeGuard[FieldInfo]:
-    """Return `True` if the marker is `Field(repr=False)`."""
-    return isinstance(marker, FieldInfo) and not marker.repr
-
-
-def _get_fields(kind: Any) -> Mapping[str, FieldInfo]:
-    """Return the fields of a model or dataclass, or no fields for any other type."""
-    if not isclass(kind):  # For example, `Annotated` metadata.
-        return {}
-    if not hasattr(kind, "__pydantic_fields__") and is_dataclass(kind):
-        plain = cast("Any", kind)
-        # This creates a subclass and leaves the original dataclass unchanged.
-        kind = pydantic_dataclass(plain, frozen=plain.__dataclass_params__.frozen)
-    return cast("Mapping[str, FieldInfo]", getattr(kind, "__pydantic_fields__", {}))
-
-
-def _get_hints(kind: Any) -> Mapping[str, Any]:
-    """Return the type hints of a dataclass or `TypedDict`.
-
-    Pydantic drops `Field(repr=False)` from these hints, so they are read directly.
-    """
-    if not isclass(kind) or not (is_dataclass(kind) or is_typeddict(kind)):
-        return {}
-    try:
-        return get_type_hints(kind, include_extras=True)
-    except NameError:  # A local type cannot be resolved, so search the annotation's text instead.
-        hidden = Annotated[Any, Field(repr=False)]
-        return {name: hidden if "repr=False" in str(hint) else hint for name, hint in kind.__annotations__.items()}
 
 
 def _find_models(annotation: Any) -> tuple[type[BaseModel], ...]:

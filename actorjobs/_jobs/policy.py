@@ -140,52 +140,34 @@ class Guard:
                 access = replace(access, is_external=True, publisher=publisher.user)
             await self._check(access)
 
-    async def run(self, action: Action, run: Run, envelope: Envelope | None = None) -> None:
-        """Raise `PolicyDenied` unless the action is allowed on the run.
+    async def require(
+        self, action: Action, *, tenant: str | None = None, job: str | None = None, queue: str | None = None
+    ) -> None:
+        """Raise `PolicyDenied` unless the action is allowed for this tenant, job, and queue."""
+        if self._policy is not None:
+            await self._check(Access(action=action, caller=current_tenant(), tenant=tenant, job=job, queue=queue))
+
+    async def require_on(self, action: Action, target: Target, envelope: Envelope | None = None) -> None:
+        """Raise `PolicyDenied` unless the action is allowed on the target.
 
         For a replay, `envelope` is the new run.
         """
         if self._policy is not None:
-            await self._check(_access(action, run, run=run, envelope=envelope))
+            await self._check(_access(action, target, envelope=envelope))
 
-    async def may_read(self, run: Run) -> bool:
-        """Return `True` if the run may appear in a list."""
-        return self._policy is None or await self._allows(_access("read", run, run=run))
+    async def limit(self, key: str) -> None:
+        """Raise `PolicyDenied` unless the limit with this key may be changed."""
+        name, _, value = key.partition("=")
+        tenant, job, queue = (value if name == kind else None for kind in ("tenant", "job", "queue"))
+        await self.require("pause", tenant=tenant, job=job, queue=queue)
 
-    async def runs(self, *, tenant: str | None = None, job: str | None = None, queue: str | None = None) -> None:
-        """Raise `PolicyDenied` unless the matching runs may be listed and counted."""
-        if self._policy is not None:
-            await self._check(Access(action="read", caller=current_tenant(), tenant=tenant, job=job, queue=queue))
-
-    async def batch(self, action: Action, tenant: str | None) -> None:
-        """Raise `PolicyDenied` unless the action is allowed on this tenant's batch."""
-        if self._policy is not None:
-            await self._check(Access(action=action, caller=current_tenant(), tenant=tenant))
+    async def may_read(self, target: Target) -> bool:
+        """Return `True` if the run or schedule may appear in a list."""
+        return self._policy is None or await self._allows(_access("read", target))
 
     async def may_list(self, tenant: str | None) -> bool:
         """Return `True` if the caller has read access to this tenant."""
         return self._policy is None or await self._allows(Access(action="read", caller=current_tenant(), tenant=tenant))
-
-    async def queue(self, name: str) -> None:
-        """Raise `PolicyDenied` unless the queue may be paused, resumed, and scaled."""
-        if self._policy is not None:
-            await self._check(Access(action="pause", caller=current_tenant(), queue=name))
-
-    async def limit(self, key: str) -> None:
-        """Raise `PolicyDenied` unless the limit with this key may be changed."""
-        if self._policy is not None:
-            name, _, value = key.partition("=")
-            tenant, job, queue = (value if name == kind else None for kind in ("tenant", "job", "queue"))
-            await self._check(Access(action="pause", caller=current_tenant(), tenant=tenant, job=job, queue=queue))
-
-    async def schedule(self, action: Action, schedule: Target) -> None:
-        """Raise `PolicyDenied` unless the action is allowed on the schedule."""
-        if self._policy is not None:
-            await self._check(_access(action, schedule))
-
-    async def may_see(self, schedule: Target) -> bool:
-        """Return `True` if the schedule may appear in a list."""
-        return self._policy is None or await self._allows(_access("read", schedule))
 
     async def _check(self, access: Access) -> None:
         allowed = await self._decide(access)
@@ -215,6 +197,7 @@ class Guard:
 
 
 def _access(action: Action, target: Target, **details: Any) -> Access:
+    details["run"] = target if isinstance(target, Run) else None
     return Access(
         action=action, caller=current_tenant(), tenant=target.tenant, job=target.job, queue=target.queue, **details
     )

@@ -23,11 +23,11 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
     if ids:
         for run in await store.runs.get_each(ids):
             if isinstance(run, Run):
-                await guard.run("read", run)
+                await guard.require_on("read", run)
     if envelope.batch is not None:
         ids.append(parse_batch_id(envelope.batch))
     if ids:
         for tenant in (await store.batches.tenants(ids)).values():
-            await guard.runs(tenant=tenant)
+            await guard.require("read", tenant=tenant)
     if envelope.replay_of is not None:  # Setting `replay_of` by hand also modifies the original run.
-        await guard.run("replay", await store.runs.get(envelope.replay_of), envelope)
+        await guard.require_on("replay", await store.runs.get(envelope.replay_of), envelope)

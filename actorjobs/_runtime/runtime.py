@@ -737,7 +737,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.pending import check_pending
 
-        await self._guard.runs()
+        await self._guard.require("read")
         return await check_pending(self._session.store, self._registry)
 
     async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
@@ -759,7 +759,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """
-        await self._guard.runs()
+        await self._guard.require("read")
         rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
             await self._session.admin.audit_writer.record_start(
@@ -782,7 +782,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.doctor import diagnose, diagnose_broker, repair_store
 
-        await self._guard.runs()
+        await self._guard.require("read")
         session = self._session
         repaired: list[Finding] = []
         if repair:

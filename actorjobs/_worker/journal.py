@@ -190,7 +190,7 @@ class StoredJournal:
         if guard.is_enabled and wait.runs:
             for run in await self._services.store.runs.get_each(wait.runs):
                 if isinstance(run, Run):
-                    await guard.run("read", run)
+                    await guard.require_on("read", run)
         result = await self._track(self._writer.waits.put((self._fence, wait)))
         if wait.runs and result is not None and result.entry.state == StepState.PENDING:
             self._writer.resolver.schedule_check(wait.runs)  # A run may have finished before the wait was committed.

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageRecord, MessageState, StepRecord, StepState
 from actorjobs._model.run import Run
 from actorjobs._store.reports import ScheduleInfo, WorkerInfo
@@ -144,7 +143,7 @@ class RedactorRegistry:
         fields = defaultdict[str, set[str]](set)
         definition = self._definitions.get(job)
         for name, codec in definition.messages.items() if definition is not None else ():
-            fields[name].update(codec.secret_names, no_repr_fields(codec.annotation))
+            fields[name].update(codec.hidden_fields)
         for step in steps:
             for name in step.awaited_messages if step.source is None else (step.source,):
                 fields[name].update(step.hidden_fields)

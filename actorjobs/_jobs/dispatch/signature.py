@@ -16,7 +16,7 @@ from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     envelope_fields,
 )
-from actorjobs._jobs.payloads import ModelPayload, ParametersPayload, no_repr_fields
+from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.run import Envelope
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, ResultInvalid
@@ -117,12 +117,12 @@ class JobSignature:
     @property
     def hidden_fields(self) -> frozenset[str]:
         """The names of the fields to redact: secrets and fields with `repr=False`."""
-        return _hidden_fields(self.payload.codec) | _hidden_fields(self.result)
+        return self.payload.codec.hidden_fields | self.result.hidden_fields
 
     @property
     def has_secret_result(self) -> bool:
         """Whether the result type has fields to redact."""
-        return bool(_hidden_fields(self.result))
+        return bool(self.result.hidden_fields)
 
     def decode_result(self, json_value: Any) -> Any:
         """Convert a stored result to the result type.
@@ -142,10 +142,6 @@ class JobSignature:
 def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:
     """Return the JSON codec for a handler's return type."""
     return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result, allow_untyped=allow_untyped)
-
-
-def _hidden_fields(codec: TypeCodec) -> frozenset[str]:
-    return codec.secret_names | no_repr_fields(codec.annotation)
 
 
 def _accepts_none(result: TypeCodec) -> bool:

@@ -24,7 +24,7 @@ from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Fai
 from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
 from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
-from actorjobs._jobs.durable.values import decode_failure, encode_failure, hidden_fields_of, is_async
+from actorjobs._jobs.durable.values import decode_failure, encode_failure, encode_names, is_async
 from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY, Entry, StepKind, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
@@ -223,7 +223,7 @@ class StepTry:
             failures=draft.failures,
             result=returns.with_limit(ContextInternals(self.journal.ctx).max_size).encode(returns.conform(value))[1],
             error=draft.error,
-            hidden_fields=hidden_fields_of(returns, self.hidden_fields),
+            hidden_fields=encode_names(returns.hidden_fields | self.hidden_fields),
             started_at=draft.started_at,
             role=draft.role,
         )

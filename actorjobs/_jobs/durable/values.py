@@ -14,7 +14,6 @@ import orjson
 from actorjobs import _codec as codec
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
-from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import ErrorInfo
 from actorjobs.errors import InvalidOption, ResultInvalid, StepFailed
@@ -30,12 +29,6 @@ def message_codec(kind: Any) -> codec.TypeCodec:
 def type_codec(annotation: Any) -> codec.TypeCodec:
     """Return the codec for step results of this type."""
     return result_codec(annotation, allow_untyped=False)
-
-
-@lru_cache(1000)
-def hidden_fields_of(kind: codec.TypeCodec, extra: frozenset[str] = frozenset()) -> str | None:
-    """Return the names of a type's secret fields, in their stored form."""
-    return encode_names(kind.secret_names | no_repr_fields(kind.annotation) | extra)
 
 
 def encode_names(names: Iterable[str]) -> str | None:

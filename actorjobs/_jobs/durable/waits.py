@@ -16,7 +16,7 @@ from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.durable.branches import Blocker, Branch
 from actorjobs._jobs.durable.journal import DONE, FAILED, PENDING, Journal
 from actorjobs._jobs.durable.position import Course
-from actorjobs._jobs.durable.values import encode_names, hidden_fields_of
+from actorjobs._jobs.durable.values import encode_names
 from actorjobs._model.journal import Entry, StepKind, Wait, is_followed
 from actorjobs._model.run import RunState
 from actorjobs.errors import ResultInvalid, RunFailed
@@ -163,7 +163,7 @@ def _hidden_fields(sources: Sequence[MessageSource | RunHandle[Any]]) -> str | N
         if isinstance(source, RunHandle):
             names |= source._hidden_fields  # pyright: ignore[reportPrivateUsage]
         else:
-            names.update(orjson.loads(hidden_fields_of(source.kind) or "[]"))
+            names |= source.kind.hidden_fields
     return encode_names(names)
 
 

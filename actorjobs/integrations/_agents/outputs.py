@@ -16,7 +16,6 @@ from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.gate import Gate
 from actorjobs._jobs.durable.steps import StepTry
 from actorjobs._jobs.durable.values import return_codec, type_codec
-from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs.errors import ResultInvalid
 
 
@@ -53,7 +52,7 @@ async def record_output(process: Callable[[], Awaitable[object]], returns: codec
         return {"retry": str(error)}
     except ToolRetryError as error:
         return {"retry": str(error.__cause__ or error)}
-    current.hidden_fields |= returns.secret_names | no_repr_fields(returns.annotation)
+    current.hidden_fields |= returns.hidden_fields
     try:
         limited = returns.with_limit(ContextInternals(current.journal.ctx).max_size)
         return {"output": limited.encode(returns.conform(value))[0]}

@@ -12,7 +12,6 @@ from starlette.responses import Response
 
 from actorjobs import _codec as codec
 from actorjobs._admin.diagnostics.journal import find_open_entries
-from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._model.journal import MessageState, StepRecord
 from actorjobs._model.run import Run
 from actorjobs._runtime.runtime import get_definitions
@@ -64,7 +63,7 @@ def _build_form(
 ) -> MessageForm:
     fields: list[Field] = []
     if (kind := _find_declared_type(ctx, run, name)) is not None:
-        schema = strip_secret_defaults(kind.json_schema(), kind.secret_names | no_repr_fields(kind.annotation))
+        schema = strip_secret_defaults(kind.json_schema(), kind.hidden_fields)
         fields = build_schema_fields(schema, None, submitted) if schema.get("properties") else []
     return MessageForm(name=name, key=key, fields=fields, value=form_value(submitted, "value") or "")
 
