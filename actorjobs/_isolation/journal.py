@@ -62,9 +62,9 @@ class PipeJournal:
     task: asyncio.Task[Any]
     """The handler's task. Both attributes are set before the handler starts."""
 
-    def __init__(self, requests: Requests, claimed_at: datetime) -> None:
+    def __init__(self, requests: Requests, sent_at: datetime) -> None:
         self._requests = requests
-        self._claimed_at = claimed_at
+        self._sent_at = sent_at
         self._started_at = time.monotonic()
         self._watch_ids = itertools.count()
         self._listener: asyncio.Task[None] | None = None
@@ -138,7 +138,7 @@ class PipeJournal:
         return False
 
     def now(self) -> datetime:
-        return self._claimed_at + timedelta(seconds=time.monotonic() - self._started_at)
+        return self._sent_at + timedelta(seconds=time.monotonic() - self._started_at)
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
         return asyncio.get_running_loop().call_later(seconds, callback)

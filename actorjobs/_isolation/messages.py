@@ -87,17 +87,19 @@ def _adapter(kind: type) -> TypeAdapter[Any]:
 
 
 def encode_error(error: BaseException) -> Message:
-    """Serialize an error's type, message, and string attributes."""
-    attributes = {name: value for name, value in vars(error).items() if isinstance(value, str)}
-    return {"type": type(error).__name__, "message": str(error), "attributes": attributes}
+    """Serialize an error's nearest public class, its message, and its scalar attributes."""
+    public = (kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+    kind = next(public) if isinstance(error, ActorJobsError) else ActorJobsError
+    if kind is ActorJobsError:
+        return {"type": kind.__name__, "message": f"{type(error).__name__}: {error}", "attributes": {}}
+    attributes = {name: value for name, value in vars(error).items() if isinstance(value, str | int | float)}
+    return {"type": kind.__name__, "message": str(error), "attributes": attributes}
 
 
 def decode_error(data: Mapping[str, Any]) -> Exception:
-    """Rebuild an error, preserving its type if it is an `ActorJobsError`."""
-    error_class = getattr(errors, data["type"], None)
-    if isinstance(error_class, type) and issubclass(error_class, ActorJobsError):
-        try:
-            return error_class(data["message"], **data["attributes"])
-        except TypeError:
-            pass
-    return ActorJobsError(f"{data['type']}: {data['message']}")
+    """Rebuild an error without its constructor, whose parameters differ between classes."""
+    kind: type[ActorJobsError] = getattr(errors, data["type"])
+    error = kind.__new__(kind)
+    error.args = (data["message"],)
+    vars(error).update(data["attributes"])
+    return error

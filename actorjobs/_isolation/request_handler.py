@@ -40,6 +40,7 @@ class RequestHandler:
     ) -> None:
         self.variables = copy_context()
         self.on_start = attempt.child_started
+        self.now = attempt.now
         self.members = [RequestHandler(member, dispatcher, restart_actors, tracer) for member in attempt.members]
         self._attempt = attempt
         self._restart_actors = restart_actors
@@ -96,7 +97,7 @@ class RequestHandler:
                     accepted = [await self._dispatcher._accept(envelopes[0])]
                 else:
                     accepted = await self._dispatcher._accept_many(envelopes)
-                return [{"run_id": result.run_id, "existing": result.existing} for result in accepted]
+                return [to_json(result) for result in accepted]
             case "batch":
                 return to_json(await self._dispatcher.batches.get(request["batch_id"]))
             case "page":

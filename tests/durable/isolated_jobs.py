@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -205,3 +206,25 @@ def crash_in_every_try(ctx: aj.DurableContext, log: str) -> str:
         ctx.step_sync("refund", write, log, "refund")
         return error.message if error.matches(aj.errors.ProcessDied) else ""
     return ""
+
+
+@isolated
+def read_clock(ctx: aj.DurableContext) -> datetime:
+    return ctx.now_sync("now")
+
+
+@isolated
+def pause_in_second_step(ctx: aj.DurableContext, log: str) -> None:
+    def render() -> None:
+        write(log, "render")
+        while "resume" not in read(log):
+            time.sleep(0.01)
+
+    ctx.step_sync("charge", write, log, "charge")
+    ctx.step_sync("render", render)
+
+
+@isolated
+def wait_for_decision(ctx: aj.DurableContext) -> Any:
+    received = ctx.wait_any_sync("decision", "approve", "reject")
+    return [received.source, received.value]

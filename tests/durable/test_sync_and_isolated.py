@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import actorjobs as aj
+from actorjobs._model.poison import POISON_THRESHOLD
 from actorjobs.testing.harness import JobHarness
 from tests.durable import isolated_jobs as jobs
 from tests.durable.effects import ONCE, current_runtime, define, do, do_sync, done, report, run_to_completion
@@ -242,3 +245,44 @@ async def test_crash_of_the_child_process_uses_the_tries_of_its_step(sqlite_url:
     async with aj.Runtime(store=sqlite_url, jobs=[jobs.crash_in_every_try]):
         assert "status 3" in await (await jobs.crash_in_every_try.dispatch(log)).result(TIMEOUT_SECONDS)
     assert read(log) == ["render", "render", "refund"]
+
+
+@pytest.mark.slow
+async def test_sync_handler_waits_for_any_message(sqlite_url: str, make_job: MakeJob) -> None:
+    job = make_job(jobs.wait_for_decision)
+    async with aj.Runtime(store=sqlite_url, jobs=[job]) as runtime:
+        handle = await job.dispatch()
+        await runtime.runs.send(handle.id, "reject", "ada")
+        assert await handle.result(TIMEOUT_SECONDS) == ["reject", "ada"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("threads_never_finish")
+async def test_clock_of_a_child_includes_the_time_since_the_claim(sqlite_url: str) -> None:
+    clock = aj.VirtualClock()
+
+    async def delay(ctx: aj.JobContext, call_next: Any) -> Any:
+        done.append("claimed")
+        await clock.sleep(20)
+        return await call_next()
+
+    async with aj.Runtime(store=sqlite_url, jobs=[jobs.read_clock], middleware=[delay], clock=clock):
+        handle = await jobs.read_clock.dispatch()
+        await until(lambda: bool(done))
+        await clock.advance(20)
+        assert await handle.result(TIMEOUT_SECONDS) >= clock.now()
+
+
+@pytest.mark.slow
+async def test_start_of_a_step_is_recorded_before_the_last_loss(sqlite_url: str, make_job: MakeJob, log: str) -> None:
+    job = make_job(jobs.pause_in_second_step)
+    runtime = aj.Runtime(store=sqlite_url, jobs=[job])
+    async with runtime.client():
+        handle = await job.dispatch(log)
+    with closing(sqlite3.connect(sqlite_url.removeprefix("sqlite:///"))) as connection, connection:
+        connection.execute("UPDATE actorjobs_runs SET lost_attempts = ?", [POISON_THRESHOLD - 1])
+    async with runtime:
+        await until(lambda: "render" in read(log))
+        running = await report(handle.id)
+        jobs.write(log, "resume")
+    assert running.states == {"charge": "done", "render": "pending"}

@@ -6,10 +6,13 @@ import logging
 import re
 from collections.abc import AsyncGenerator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 import actorjobs as aj
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 @aj.job("shop:order")
@@ -105,3 +108,28 @@ async def test_handlers_do_not_read_a_missing_result_as_none(runtime: aj.Runtime
     await clock.advance(5)
     errors = {run.job: run.errors[-1].name for run in await runtime.runs.list(state="dead_lettered")}
     assert errors == {"docs:wait": "ResultInvalid", "docs:merge": "ResultInvalid"}
+
+
+class Page(BaseModel):
+    pass
+
+
+@aj.job("docs:render", isolation="process")
+async def render(page: Page) -> object:
+    return "x" * 300_000
+
+
+@aj.job("docs:render-all", isolation="process", chunk=aj.Chunk(2))
+async def render_all(pages: list[Page]) -> list[str]:
+    return ["x" * 300_000] * len(pages)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [render, render_all])
+async def test_middleware_does_not_hide_a_result_that_a_child_rejected(sqlite_url: str, job: Any) -> None:
+    async def forward(ctx: aj.JobContext, call_next: Any) -> Any:
+        return await call_next()
+
+    async with aj.Runtime(store=sqlite_url, jobs=[job], middleware=[forward]):
+        with pytest.raises(aj.errors.ResultInvalid, match="300,002"):
+            await (await job.dispatch(Page())).result(TIMEOUT_SECONDS)

@@ -25,6 +25,7 @@ from actorjobs._isolation.messages import ProtocolError
 from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._store.sql.database import LockTimeout
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.processes import children_of, is_alive
@@ -719,3 +720,12 @@ async def test_middleware_and_policy_stay_in_the_worker(make_runtime: MakeRuntim
         for child in await handle.result(timeout=60):
             assert (await runtime.runs.get(child)).tenant == "acme"
         assert callers == {None, "acme"}
+
+
+@pytest.mark.parametrize("kind", [aj.StoreUnavailable, LockTimeout])
+def test_error_reaches_a_child_with_its_public_class_and_attributes(kind: type[aj.StoreUnavailable]) -> None:
+    sent = kind("The response was lost.")
+    sent.may_have_committed = True
+    received = messages.decode_error(messages.encode_error(sent))
+    assert isinstance(received, aj.StoreUnavailable)
+    assert (str(received), received.may_have_committed) == (str(sent), True)

@@ -191,13 +191,13 @@ class Child:
 
     async def _attempt(self, message: Message) -> AttemptResult:
         requests = Requests(self._pipe, message["run"])
+        backend = PipeJournal(requests, datetime.fromisoformat(message["now"]))
         definition = get_definition(import_object(message["script"]))
         variables = self._variables.copy()
         tracer = self._get_tracer(message)
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         runs: list[Message] = message["members"] or [message]
         claims = [from_json(Claim, run["claim"]) for run in runs]
-        backend = PipeJournal(requests, claims[0].claimed_at)
         channels = [Requests(self._pipe, message["run"], i) for i in range(len(message["members"]))] or [requests]
         contexts = [self._build_context(definition, *run) for run in zip(runs, claims, channels, strict=True)]
         ctx = contexts[0]

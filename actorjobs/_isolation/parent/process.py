@@ -208,7 +208,7 @@ class ChildProcess:
         self._handler = handler
         self._result = self._loop.create_future()
         try:
-            self._send({**message, "run": self._runs})
+            self._send({**message, "run": self._runs, "now": handler.now().isoformat()})
             return await self._await_result(cooperative_reason)
         finally:
             self._handler = None

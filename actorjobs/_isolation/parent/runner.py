@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 from actorjobs import _codec as codec
@@ -12,7 +12,7 @@ from actorjobs._engine.invoke import build_result, with_middleware
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.parent.pool import ProcessPool
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, split_results
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import bind_handler
 from actorjobs._model.lifecycle import AttemptResult
@@ -53,25 +53,44 @@ class ChildProcessRunner:
         if not self._middleware:
             return await perform()
 
+        original: CallResult | None = None
+
         async def call() -> Any:
-            value = _decode_value(definition, await perform())
+            nonlocal original
+            original = await perform()
+            value = _decode_value(definition, original)
             if isinstance(value, BaseException):
                 raise value
             return value
 
         try:
             value = await call_with_hooks(with_middleware(call, ctx, self._middleware))
-            result = build_result(definition, value, len(ctx.chunk))
+            if not ctx.chunk:
+                return _encode_value(definition, value, original)
+            originals = original.members if isinstance(original, AttemptResult) else ()
+            members = zip_longest(split_results(value, len(ctx.chunk)), originals)
+            return AttemptResult(
+                outcome=Outcome.SUCCEEDED, members=[_encode_member(definition, *pair) for pair in members]
+            )
         except BaseException as error:
             cause = sole_error(error)
             if not isinstance(cause, AttemptFailed):
                 return error
             codec.clear_frames(error)
             return cause.result
-        if isinstance(result, BaseException):
-            return result
-        members = [member.result if isinstance(member, AttemptFailed) else member for member in result.members]
-        return replace(result, members=members)
+
+
+def _encode_value(definition: Definition, value: Any, child: CallResult | None) -> CallResult:
+    """Return the result for the value that middleware returned, given the child's result."""
+    if value is None and isinstance(child, AttemptResult) and child.outcome is Outcome.SUCCEEDED and child.error:
+        return child  # Middleware sees `None` in place of a value that the child could not store.
+    return build_result(definition, value)
+
+
+def _encode_member(definition: Definition, value: Any, child: CallResult | None) -> CallResult:
+    if isinstance(value, BaseException):
+        return value.result if isinstance(value, AttemptFailed) else value
+    return _encode_value(definition, value, child)
 
 
 def _decode_value(definition: Definition, result: CallResult) -> Any:
