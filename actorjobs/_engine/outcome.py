@@ -68,8 +68,13 @@ class RetryBudget:
             return failed(error, outcome)
         override = self.backoff_override(failures, error)
         delay = self.retry.delay(failures, error, self.random) if override is None else override
-        is_exhausted = exceeds_max_elapsed(self.retry, self.elapsed, delay)
-        return AttemptResult(outcome=outcome, delay=delay, permanent=is_exhausted, error=truncate_error(error))
+        return self.retry_in(delay, error, outcome)
+
+    def retry_in(self, delay: float, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
+        """Return the result for a retry after `delay`, unless it would exceed `max_elapsed`."""
+        if exceeds_max_elapsed(self.retry, self.elapsed, delay):
+            return replace(failed(error, outcome), is_exhausted=True)
+        return AttemptResult(outcome=outcome, delay=delay, error=truncate_error(error))
 
 
 def failed(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
@@ -126,10 +131,7 @@ def classify_with_traceback(error: BaseException, reason: CancelReason | None, b
         case WorkerIncompatible() if budget.retry.attempts > 1:  # Otherwise, the handler may be unsafe to repeat.
             return postponed(error)
         case RetryLater():
-            is_exhausted = exceeds_max_elapsed(budget.retry, budget.elapsed, error.delay)
-            return AttemptResult(
-                outcome=Outcome.FAILED, delay=error.delay, permanent=is_exhausted, error=truncate_error(error)
-            )
+            return budget.retry_in(error.delay, error)
         case asyncio.CancelledError():
             return budget.after(UnexpectedCancellation("The handler raised CancelledError but was not canceled."))
         case _:

@@ -114,7 +114,8 @@ class AttemptResult:
         permanent: Whether the failure is non-retryable.
         counts: Whether a failed or lost attempt counts against the run. This is `False`
             if a step counts the failure, or if another run may have caused it.
-        is_exhausted: Whether a permanent failure came from a step with no tries left.
+        is_exhausted: Whether a permanent failure is due to `max_elapsed`, or to a step
+            with no tries left.
         value: The handler's return value as JSON text.
         suspension: The state of a durable handler that will be resumed.
         is_suspect: Whether the run may have caused the failure of a shared call. This

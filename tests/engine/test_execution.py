@@ -508,13 +508,14 @@ async def test_no_retry_starts_after_max_elapsed(make_runtime: MakeRuntime) -> N
         await clock.sleep(30)
         raise ValueError
 
-    async with make_runtime(later, slow, clock=clock):
+    async with make_runtime(later, slow, clock=clock) as runtime:
         first = await later.dispatch(Work())
         second = await slow.dispatch(Work())
         await clock.advance(minutes=5)
         for handle, attempts in ((first, 3), (second, 1)):
             run = await handle.run()
-            assert (run.state, run.attempt) == (aj.RunState.DEAD_LETTERED, attempts)
+            assert (run.state, run.attempt, run.reason) == (aj.RunState.DEAD_LETTERED, attempts, "exhausted")
+            assert "would exceed max_elapsed" in str(await runtime.runs.explain(run.id))
 
 
 async def test_ctx_log_records_include_run_fields(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:

@@ -380,6 +380,8 @@ def describe_last_error(run: Run) -> Iterator[str]:
 def _describe_dead_letter_reason(run: Run) -> str:
     if run.reason == "exhausted" and run.errors and run.errors[-1].name == StepFailed.__name__:
         return "a step has no tries left"
+    if run.reason == "exhausted" and run.failures < run.max_attempts:
+        return "another retry would exceed max_elapsed"
     descriptions = {
         "exhausted": f"it failed {_format_times(run.max_attempts)}",
         "permanent": "non-retryable error",
