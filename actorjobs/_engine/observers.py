@@ -91,7 +91,7 @@ class Observers(Subscriber):
 
     def _publish(self, event: str, run_id: str, source: Envelope | Claim, **fields: Any) -> None:
         if self._listeners:
-            fields |= {"job": source.job, "queue": source.queue, "tenant": source.tenant}
+            fields |= {"job": source.job, "queue": source.queue, "tenant": source.tenant, "batch": source.batch}
             self.changed(Observation(event=event, at=self._clock.now(), run_id=run_id, **fields))
 
     async def close(self) -> None:

@@ -275,3 +275,15 @@ async def test_observer_can_dispatch_during_a_graceful_shutdown(make_runtime: Ma
         await started.wait()
     async with make_runtime().client() as client:
         assert len(await client.runs.list(job="test:alert")) == 1
+
+
+async def test_observations_include_the_batch(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:member")
+    async def member() -> None: ...
+
+    seen: list[aj.types.Observation] = []
+    async with make_runtime(member, observers=[seen.append]) as runtime:
+        async with runtime.batch("import") as batch:
+            await batch.dispatch(member)
+        await until(lambda: len(seen) == 3)
+    assert {item.event: item.batch for item in seen} == dict.fromkeys(("accepted", "started", "succeeded"), batch.id)
