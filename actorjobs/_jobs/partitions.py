@@ -149,6 +149,11 @@ class Partitions:
         """
         self._jobs = jobs
         self._queues = queues
+        self._weights = {
+            (name, _format_value(str(value) or None)): weight
+            for name, queue in queues.items()
+            for value, weight in queue.weights.items()
+        }
         self.originals = originals
         """The original names of renamed limits, or `None` if the store was not read."""
         self.declared: dict[str, Rule] = {}
@@ -374,8 +379,7 @@ class Partitions:
         return any(by not in (None, "tenant") for by in selectors)
 
     def weight(self, queue: str, fairness_key: str) -> float:
-        config = self._queues.get(queue)
-        return 1.0 if config is None else config.weights.get(fairness_key, 1.0)
+        return self._weights.get((queue, fairness_key), 1.0)
 
     def is_fair(self, queue: str) -> bool:
         config = self._queues.get(queue)

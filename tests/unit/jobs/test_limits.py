@@ -179,3 +179,10 @@ def test_the_state_of_a_rate_stays_small() -> None:
         limiter.now = second * SECOND
         limiter.take(200)
     assert 0 < len(limiter.dump() or "") < 8000
+
+
+@pytest.mark.parametrize(("tenant", "listed"), [("acme", "acme"), ("a" * 50, "a" * 50), ("7", 7)])
+def test_weight_applies_to_long_and_numeric_values(tenant: str, listed: object) -> None:
+    partitions = make_partitions(fair_by="tenant", weights={listed: 3})
+    key = partitions.compute_key(aj.Envelope(job="of:job", queue="default", tenant=tenant))
+    assert partitions.weight("default", key.partition("=")[2]) == 3
