@@ -29,10 +29,10 @@ def get_signature(function: Any) -> inspect.Signature:
     return inspect.signature(function, **options)
 
 
-def get_annotations(cls: type) -> Mapping[str, Any]:
-    """Return `inspect.get_annotations(cls)`, tolerating undefined names."""
+def get_annotations(owner: Any) -> Mapping[str, Any]:
+    """Return `inspect.get_annotations(owner)`, tolerating undefined names."""
     options = {} if _FORMAT is None else {"format": _FORMAT}
-    return inspect.get_annotations(cls, **options)
+    return inspect.get_annotations(owner, **options)
 
 
 def get_markers(parameter: inspect.Parameter) -> tuple[Any, ...]:

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import Base64Bytes, BaseModel, Field
 from sqlalchemy import text, update
 
 import actorjobs as aj
@@ -697,3 +697,26 @@ async def test_status_tells_what_a_suspended_run_is_waiting_for(every_url: str) 
         for status, handle in handles.items():
             assert (await report(handle.id)).outcomes == ["suspended"]
             assert (await runs.explain(handle.id)).status == statuses[handle.id] == status
+
+
+async def test_step_keeps_its_return_type_if_a_parameter_type_is_undefined(sqlite_url: str) -> None:
+    class Calendar:
+        """A type that is not among the globals, like one under `TYPE_CHECKING`."""
+
+    async def book(calendar: Calendar) -> datetime:
+        return datetime(2030, 1, 2, tzinfo=UTC)
+
+    async def handler(ctx: aj.DurableContext) -> int:
+        return (await ctx.step("book", book, Calendar())).year
+
+    assert (await run_to_completion(sqlite_url, handler)).run.result == 2030
+
+
+async def test_metadata_of_a_return_type_does_not_change_the_recorded_form(sqlite_url: str) -> None:
+    async def download() -> Base64Bytes:
+        return b"not Base64"
+
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("download", download)
+
+    assert (await run_to_completion(sqlite_url, handler)).steps["download"].result == "not Base64"

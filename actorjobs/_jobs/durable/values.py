@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction, isfunction
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any, Self, get_origin, get_type_hints
 
 import orjson
@@ -16,6 +16,7 @@ from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import ErrorInfo
+from actorjobs._support.annotations import get_annotations
 from actorjobs.errors import InvalidOption, ResultInvalid, StepFailed
 
 
@@ -107,9 +108,11 @@ def _return_type(function: Callable[..., Any], owner: type) -> Any:
     if isinstance(function, type):
         return function
     try:
-        if "return" not in function.__annotations__:
-            return Any
-        returns = get_type_hints(function)["return"]
+        # Leave out the parameters, whose types may be undefined at runtime.
+        stub = SimpleNamespace(__annotations__={"return": get_annotations(function)["return"]}, __wrapped__=function)
+        stub.__type_params__ = getattr(function, "__type_params__", ())
+        # This drops `Annotated` metadata. Applying it would change how recorded results are decoded.
+        returns = get_type_hints(stub)["return"]
     except Exception:
         return Any
     return owner if returns is Self else returns
