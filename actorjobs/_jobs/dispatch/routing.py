@@ -56,13 +56,16 @@ class EffectScope(Protocol):
         """Whether this is a step that was interrupted before its function returned."""
         ...
 
-    def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> tuple[str, str]:
+    def effect_key(
+        self, action: str, content: object, *, spans_checkpoints: bool = False, dispatch: bool = False
+    ) -> tuple[str, str]:
         """Return keys that make an effect happen once, however often its step repeats.
 
         Args:
             action: A description for errors, such as "Dispatching 'mail:send'".
             content: A JSON value that distinguishes the effect from others in the step.
             spans_checkpoints: Whether the keys stay the same after a checkpoint.
+            dispatch: Whether an error should suggest `ctx.dispatch`.
 
         Returns:
             A key that is unique to this run, and a key that its replays share.
@@ -234,7 +237,7 @@ def with_step_key(envelope: Envelope) -> Envelope:
     content = None
     if envelope.idempotency_key is None:
         content = (envelope.job, envelope.tenant, envelope.payload, envelope.constructor_args)
-    keys = scope.effect_key(f"Dispatching {envelope.job!r}", content)
+    keys = scope.effect_key(f"Dispatching {envelope.job!r}", content, dispatch=True)
     return envelope if content is None else with_keys(envelope, *keys)
 
 
@@ -257,11 +260,11 @@ def with_keys(envelope: Envelope, run_key: str, shared_key: str) -> Envelope:
     return envelope.model_copy(update={**keys, "on_failed_key": "return"})
 
 
-def require_step(action: str) -> None:
+def require_step(action: str, *, dispatch: bool = False) -> None:
     """Raise `NotDurable` if the caller is a durable handler that is between steps."""
     scope = current_effect_scope()
     if scope is not None:
-        scope.effect_key(action, None)
+        scope.effect_key(action, None, dispatch=dispatch)
 
 
 def dispatching_in(trace: Mapping[str, str]) -> AbstractContextManager[None]:

@@ -69,9 +69,11 @@ class Branch:
     def is_abandoned(self) -> bool:
         return False
 
-    def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> NoReturn:
+    def effect_key(
+        self, action: str, content: object, *, spans_checkpoints: bool = False, dispatch: bool = False
+    ) -> NoReturn:
         """Reject an effect between steps. See `EffectScope`."""
-        form = 'ctx.dispatch("name", job, ...), or move it' if action.startswith("Dispatch") else "a step. Move it"
+        form = 'ctx.dispatch("name", job, ...), or move it' if dispatch else "a step. Move it"
         self.gate.reject(
             f"{action} outside of a step would be repeated whenever the run resumes. "
             f'Use {form} into a function that you pass to ctx.step("name", function).'

@@ -504,7 +504,7 @@ class DurableContext(JobContext[C]):
                     "A dispatch from a thread of your own would be repeated. Dispatch from the step itself, or give "
                     "the thread the step's context with asyncio.to_thread() or contextvars.copy_context().run()."
                 )
-            require_step(f"Dispatching {getattr(job, 'name', 'a job')!r}")
+            require_step(f"Dispatching {getattr(job, 'name', 'a job')!r}", dispatch=True)
             return super().dispatch_sync(job, *args, **kwargs)
         request = self._child_request(job, args, kwargs)
         step = self._prepare(job, self._send_once_sync, (request,), {}, StepKind.DISPATCH.value)

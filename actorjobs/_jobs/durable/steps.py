@@ -160,7 +160,9 @@ class StepTry:
         if self.has_timed_out or is_late:
             raise AttemptCanceled(CancelReason.TIMEOUT)
 
-    def effect_key(self, action: str, content: object, *, spans_checkpoints: bool = False) -> tuple[str, str]:
+    def effect_key(
+        self, action: str, content: object, *, spans_checkpoints: bool = False, dispatch: bool = False
+    ) -> tuple[str, str]:
         """Return the keys of the step's next effect with this content. See `EffectScope`."""
         self.check_canceled()
         if content is None:
@@ -534,7 +536,8 @@ async def _record(current: StepTry) -> Failure | None:
         except ResultInvalid as invalid:
             gate.reject(
                 f"Step {name!r} completed, but its result cannot be stored: {invalid} "
-                "Return a JSON value, or annotate the function with a return type that Pydantic can serialize."
+                "Return a JSON value, or annotate the function with a return type that Pydantic can serialize. "
+                "Define or import that type at module level, outside `if TYPE_CHECKING:`."
             )
         await current.seal_stream()
         await journal.save(entry)
