@@ -20,6 +20,9 @@ from actorjobs._jobs.options.unique import digest_default
 from actorjobs._support.annotations import resolve_alias
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
+_DERIVED = object()
+"""The placeholder for a default that depends on other fields."""
+
 
 @dataclass(frozen=True, slots=True)
 class Traced:
@@ -95,7 +98,7 @@ class PartialPayloads:
 
     def defaults(self, names: Collection[str]) -> Any:
         """Return the defaults of the named fields as a JSON value."""
-        values = {name: default for name, default in self._defaults.items() if name in names}
+        values = {name: value for name, value in self._defaults.items() if name in names and value is not _DERIVED}
         codec = self._codec(frozenset(values))
         return codec.encode(codec.conform(values))[0]
 
@@ -137,9 +140,10 @@ class ModelPayload:
     def partial(self) -> PartialPayloads:
         """The encoder for partial payloads."""
         fields = self.models[0].model_fields if self.fields is not None else {}
-        optional = {name: info for name, info in fields.items() if not info.is_required()}
         defaults = {
-            name: info.get_default(call_default_factory=True, validated_data={}) for name, info in optional.items()
+            name: _DERIVED if info.default_factory_takes_validated_data else info.get_default(call_default_factory=True)
+            for name, info in fields.items()
+            if not info.is_required()
         }
         annotations = {name: info.rebuild_annotation() for name, info in fields.items()}
         return PartialPayloads(annotations, defaults, self.codec.limit)

@@ -513,7 +513,11 @@ def _dispatchable(
         return Dispatchable(definition)
     # The empty schema rejects any argument with the usual error.
     constructor = definition.constructor or ParametersPayload((), what="constructor_args")
-    return Dispatchable(definition, constructor_args=constructor.bind(*args, **(kwargs or {}))[0])
+    values = dict(kwargs or {})
+    for field in _get_fields(cls):
+        if field.init and field.name not in values and field.default_factory is not dataclasses.MISSING:
+            values[field.name] = field.default_factory()
+    return Dispatchable(definition, constructor_args=constructor.bind(*args, **values)[0])
 
 
 def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:

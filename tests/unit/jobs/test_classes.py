@@ -11,9 +11,10 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, ClassVar, Generic, TypeVar, get_args, get_type_hints
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, RootModel
+from pydantic import BaseModel, Field, RootModel
 from typing_extensions import TypeAliasType
 
 from actorjobs._jobs.context import JobContext
@@ -24,6 +25,7 @@ from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -510,3 +512,25 @@ def test_an_option_works_without_an_attribute_on_the_base_class(monkeypatch: pyt
 
     assert Unset.envelope(ReportRef(id=1)).priority == 4
     assert Urgent.envelope(ReportRef(id=1)).priority == 9
+
+
+class Article(BaseModel):
+    title: str
+    slug: str = Field(default_factory=lambda fields: fields["title"].lower())
+
+
+class Publish(Job[Article, None]):
+    name = "articles:publish"
+    unique = Unique(["title"])
+    request_id: UUID = dataclasses.field(default_factory=uuid4)
+
+    async def perform(self, payload: Article, ctx: object) -> None: ...
+
+
+def test_default_factory_is_called_for_each_dispatch() -> None:
+    first, second = (Publish.envelope(Article(title="News")) for _ in range(2))
+    assert first.constructor_args != second.constructor_args
+
+
+def test_chain_link_can_omit_a_field_whose_default_depends_on_others() -> None:
+    assert Publish.step(title="News")._request.envelope.payload == {"title": "News"}  # pyright: ignore[reportPrivateUsage]
