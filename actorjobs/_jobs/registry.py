@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from importlib import import_module
 from types import ModuleType
 from typing import Any
 
@@ -209,7 +209,7 @@ def _collect_definitions(job: Any) -> Iterable[Definition]:
 
 def _import_module(path: str) -> ModuleType:
     try:
-        return importlib.import_module(path)
+        return import_module(path)
     except ModuleNotFoundError as error:
         if error.name is not None and (path == error.name or path.startswith(error.name + ".")):
             raise InvalidOption(f"Cannot load jobs from {path!r}, because the module does not exist.") from None
@@ -226,6 +226,6 @@ def _find_in_package(module: ModuleType) -> Iterable[Definition]:
 
 
 def with_submodules(module: ModuleType) -> list[ModuleType]:
-    """Return the module and all of its submodules, importing them as needed."""
+    """Return the module and its submodules other than `__main__`, importing them as needed."""
     submodules = pkgutil.walk_packages(getattr(module, "__path__", ()), module.__name__ + ".")
-    return [module, *(importlib.import_module(info.name) for info in submodules)]
+    return [module, *(import_module(info.name) for info in submodules if not info.name.endswith(".__main__"))]

@@ -10,6 +10,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, cast
 
 import pytest
@@ -21,6 +22,7 @@ from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -613,3 +615,10 @@ def test_the_context_can_precede_the_payload() -> None:
 
     payload = Welcome.model_construct()
     assert context_first._definition.invoke(payload, None, fake_context()) == ("FakeContext", "Welcome")
+
+
+def test_registering_a_package_skips_its_entry_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "runnable_package").mkdir()
+    (tmp_path / "runnable_package" / "__main__.py").write_text("raise AssertionError")
+    monkeypatch.setattr("sys.path", [str(tmp_path), *sys.path])
+    Registry({}).add(["runnable_package"])
