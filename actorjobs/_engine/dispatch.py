@@ -135,12 +135,13 @@ class DispatchPipeline:
         services = self._services
         if tx is not None:
             tx = resolve_transaction(tx)
+        commit = commit or partial(self._commit, tx=tx)
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
         inspects_each = self._middleware or self._authorize or services.registry.reads_payloads or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
-            return await self._commit(map_envelopes(envelopes, self._complete), tx)
+            return await commit(map_envelopes(envelopes, self._complete))
         envelopes = list(envelopes)
-        accept_all = partial(self._accept_all, commit=commit or partial(self._commit, tx=tx))
+        accept_all = partial(self._accept_all, commit=commit)
         if self._middleware and envelopes:
             return await _MiddlewareBarrier(self._middleware).accept(envelopes, accept_all)
         return await accept_all(envelopes)

@@ -27,7 +27,7 @@ class Payloads(list[Any]):
         )
 
     append = clear = extend = insert = pop = remove = reverse = sort = _reject_change  # pyright: ignore[reportAssignmentType]
-    __setitem__ = __delitem__ = _reject_change
+    __setitem__ = __delitem__ = __iadd__ = __imul__ = _reject_change
 
     def __reduce__(self) -> tuple[Any, ...]:
         return list, (tuple(self),)

@@ -38,8 +38,8 @@ def check_integer(value: object, name: str, *, low: int, high: int, hint: str = 
 
 
 def check_choice(value: object, name: str, choices: Any) -> Any:
-    """Validate a string against `choices`, a `Literal` type."""
-    allowed = get_args(choices)
+    """Validate a string against `choices`, a `Literal` type or a `StrEnum`."""
+    allowed = get_args(choices) or list(map(str, choices))
     if not isinstance(value, str) or value not in allowed:
         *others, last = map(repr, allowed)
         raise InvalidOption(f"Expected {name} to be {', '.join(others)} or {last}, got {describe(value)}.")

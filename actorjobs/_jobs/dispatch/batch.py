@@ -33,6 +33,7 @@ from actorjobs._jobs.dispatch.routing import (
 )
 from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
+from actorjobs._support.validation import check_choice
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
@@ -309,6 +310,7 @@ class Batch:
             Each run, including its result.
 
         Raises:
+            InvalidOption: `state` is not a run state.
             ResultInvalid: A run succeeded, but its result could not be stored. To list
                 such runs, use `runtime.runs.list(batch=...)`.
 
@@ -317,7 +319,7 @@ class Batch:
             total = sum([run.result async for run in ctx.batch.runs("succeeded")])
             ```
         """
-        for run_state in RunState if state is None else (RunState(state),):
+        for run_state in RunState if state is None else (RunState(check_choice(state, "state", RunState)),):
             cursor = None
             is_first = True
             while is_first or cursor is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import operator
 import threading
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -14,12 +15,14 @@ import pytest
 from pydantic import BaseModel
 
 from actorjobs import DurableContext
+from actorjobs._jobs.chunks import Payloads
 from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
+from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._model.run import Accepted, CancelReason, Envelope
-from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, InvalidOption, PayloadInvalid
+from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, Fail, InvalidOption, PayloadInvalid
 from actorjobs.testing import FakeContext, RecordingDispatcher, fake_context
 
 SECRET = "s3cr3t-hunter2"
@@ -341,3 +344,14 @@ def test_a_fake_has_messages_and_results(is_async: bool) -> None:
 def test_fake_rejects_unknown_fields() -> None:
     with pytest.raises(TypeError, match="unexpected keyword arguments: atempt"):
         fake_context(atempt=2)  # type: ignore[call-overload]
+
+
+@pytest.mark.parametrize(("change", "operand"), [(operator.iadd, [2]), (operator.imul, 2)])
+def test_payloads_of_a_chunk_reject_augmented_assignment(change: Any, operand: object) -> None:
+    with pytest.raises(Fail, match="read-only"):
+        change(Payloads([1]), operand)
+
+
+async def test_batch_rejects_an_unknown_state() -> None:
+    with pytest.raises(InvalidOption, match=r"Expected state to be .*'succeeded'"):
+        await anext(Batch("id", RecordingDispatcher()).runs("done"))
