@@ -40,6 +40,7 @@ from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
+from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
@@ -379,11 +380,11 @@ class Batches:
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
             self._resolver.schedule_check(batch_ids=[batch_id])
-        # `restore_dependents` needs the batch's ID in the reason. Version 0.1.0 needs this wording.
+        # Version 0.1.0 needs this wording.
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):
-                await self._runs.cancel(run_id, reason=dependent_reason)
+                await self._runs.cancel(run_id, reason=CascadeReason(dependent_reason))
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
                 await self.cancel(child_id, reason=reason)
             for group_id in (batch_id, f"then:{batch_id}"):

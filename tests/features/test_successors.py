@@ -630,3 +630,17 @@ async def test_failed_run_regains_its_retries_if_only_its_duplicate_is_withdrawn
         outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
         expected = ["canceled", "canceled", "failed"] if action in ("bulk", "batch") else ["succeeded"] * 3
         assert [outcome.state.value for outcome in outcomes] == expected
+
+
+async def test_batch_retry_restores_only_the_dependents_canceled_with_it(runtime: aj.Runtime) -> None:
+    async with runtime.batch("import") as batch:
+        await batch.dispatch(call.options(delay=3600), "member")
+    dependent = call.options(after=[batch.id])
+    earlier = await runtime.dispatch(dependent, "earlier")
+    cascaded = await runtime.dispatch(dependent, "cascaded")
+    await runtime.runs.cancel(earlier.id, reason=f"{batch.id} takes too long")
+    await runtime.batches.cancel(batch.id)
+    later = await runtime.dispatch(dependent, "later")
+    await runtime.runs.cancel(later.id, reason=f"not needed without {batch.id}")
+    await runtime.batches.retry(batch.id)
+    assert [(await runtime.runs.get(run.id)).is_blocked for run in (earlier, cascaded, later)] == [False, True, False]

@@ -194,8 +194,11 @@ class BatchStore(Repository):
             batches.c.namespace == self._context.namespace,
             batches.c.ended_at.is_(None),
         )
-        canceled = {"canceled_at": self._context.now(connection), "state": BatchState.RUNNING.value}
-        connection.execute(update(batches).where(*conditions).values(**canceled))
+        # Keep the first time, because `restore_dependents` skips the runs that were canceled before it.
+        canceled_at = func.coalesce(batches.c.canceled_at, literal(self._context.now(connection), UtcDateTime()))
+        connection.execute(
+            update(batches).where(*conditions).values(canceled_at=canceled_at, state=BatchState.RUNNING.value)
+        )
 
     @writes
     def hold(self, connection: Connection, batch_id: str, seconds: float) -> None:

@@ -31,7 +31,7 @@ _KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniquenes
 _newer = runs.alias("newer_runs")
 _CANCELED_DEPENDENTS = (
     select_dependents(runs.c.state == RunState.CANCELED.value)
-    .add_columns(*runs.c["attempt", "state", "reason", "finished_at"])
+    .add_columns(*runs.c["attempt", "state", "reason", "finished_at", "cancel_forced_at"])
     .outerjoin(_newer, _newer.c.id == runs.c.replayed_as)
     .where(_newer.c.id.is_(None))
     .order_by("depth")
@@ -162,22 +162,30 @@ def block_again(connection: Connection, run_ids: Collection[str], now: datetime)
         connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(**values))
 
 
+class CascadeReason(str):
+    """The reason for canceling a run with its dependency. It must contain the dependency's ID."""
+
+    __slots__ = ()
+
+
 def _was_canceled_with(dependent: Row, dependency: Row) -> bool:
     """Distinguish a cascaded cancellation from one that an operator requested separately.
 
-    A cascade records the dependency's ID in the reason, and cannot precede its cause.
+    Only an operator's sets `cancel_forced_at`. Version 0.1.0 does not set it, so also check
+    that the dependency could have been the cause.
     """
-    if dependency["id"] not in (dependent["reason"] or "") or dependency.get("state") == RunState.DEAD_LETTERED:
+    if dependent["cancel_forced_at"] or dependency["id"] not in (dependent["reason"] or ""):
         return False
-    ended_at = dependency.get("finished_at")
-    return not (ended_at and dependent["finished_at"] and dependent["finished_at"] < ended_at)
+    ended_at = dependency["finished_at"]
+    is_earlier = ended_at and dependent["finished_at"] and dependent["finished_at"] < ended_at
+    return not is_earlier and dependency["state"] != RunState.DEAD_LETTERED
 
 
 def restore_dependents(connection: Connection, causes: Sequence[Row], now: datetime) -> None:
     """Reopen, as blocked, the runs that were canceled because they depended on `causes`.
 
-    A cause is the row of a run before it was reopened, or just the `id` of a batch. This
-    applies transitively. Runs that have a successor stay canceled.
+    A cause has the `id`, `state`, and `finished_at` of a run or batch before it was reopened.
+    This applies transitively. Runs that have a successor stay canceled.
     """
     reached = {row["id"]: row for row in causes}
     frontier = list(reached)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, case, literal, select, update
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import RESPONSE_ROLES
@@ -22,7 +22,13 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.dependencies.batches import reopen_batches
 from actorjobs._store.dependencies.graph import find_journaled, has_role
-from actorjobs._store.dependencies.successors import block_again, is_superseded, reopened_values, restore_dependents
+from actorjobs._store.dependencies.successors import (
+    CascadeReason,
+    block_again,
+    is_superseded,
+    reopened_values,
+    restore_dependents,
+)
 from actorjobs._store.durable.wakeups import wake
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
@@ -34,7 +40,7 @@ from actorjobs._store.lifecycle.uniqueness import (
 )
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.bulk import update_runs
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
@@ -68,6 +74,8 @@ def cancel(
     Returns:
         The rows that were affected, with their new `state`.
     """
+    is_cascade = isinstance(reason, CascadeReason)
+    reason = reason and str(reason)  # A driver may reject a subclass.
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     suspended = set[str]() if force else find_journaled(connection, [row["id"] for row in waiting])
     finished = [row for row in waiting if row["id"] not in suspended] + list(filter(is_holder, rows))
@@ -81,7 +89,9 @@ def cancel(
         finished = reinstate_superseded(connection, finished)
         if single:
             finished = reopen_superseded(connection, finished, now)
-        ended = {"state": RunState.CANCELED.value, "finished_at": now, "reason": sanitize_text(reason)}
+        ended: dict[str, Any] = {"state": RunState.CANCELED.value, "finished_at": now, "reason": sanitize_text(reason)}
+        if not is_cascade:  # A retry of its dependency must not restore a blocked run.
+            ended["cancel_forced_at"] = case((runs.c.available_at >= BLOCKED_UNTIL, literal(now, UtcDateTime())))
         _change_all(connection, finished, **ended, unique_digest=finished_digest(connection))
         record_event(connection, finished, "canceled", RunState.CANCELED, now, reason, by)
     if requested:

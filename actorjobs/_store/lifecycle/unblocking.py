@@ -189,15 +189,16 @@ class DependencyStore(Repository):
 
         The runs of the batch have to be retried separately.
         """
-        is_canceled = select(batches.c.id).where(
+        query = select(batches.c.id, batches.c.state, batches.c.canceled_at.label("finished_at")).where(
             batches.c.namespace == self._context.namespace, batches.c.id == batch_id, batches.c.canceled_at.is_not(None)
         )
-        canceled = connection.execute(is_canceled).scalars().all()
+        causes = connection.execute(query).mappings().all()
+        canceled = [row["id"] for row in causes]
         was_open = batches.c.id.in_(canceled), batches.c.sealed_at.is_(None)
         still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
         connection.execute(still_open.values(state=BatchState.OPEN.value, ended_at=None))
         resume_batches(connection, canceled)
-        restore_dependents(connection, [{"id": canceled_id} for canceled_id in canceled], self._context.now(connection))
+        restore_dependents(connection, causes, self._context.now(connection))
 
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Dependency]:

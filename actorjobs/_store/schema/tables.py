@@ -219,7 +219,7 @@ runs = Table(
     Column("progress", JsonText),
     Column("progress_at", UtcDateTime),
     Column("cancel_requested_at", UtcDateTime),
-    Column("cancel_forced_at", UtcDateTime),
+    Column("cancel_forced_at", UtcDateTime),  # Also set if an operator cancels a blocked run.
     Column("generation", Integer, nullable=False, server_default="1"),
     Column("continued_at", UtcDateTime),
     Column("reason", LongText),

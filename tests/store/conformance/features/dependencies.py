@@ -12,6 +12,7 @@ import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store.dependencies.graph import MAX_DEPTH
+from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
@@ -122,22 +123,35 @@ class Waiting(StoreFixtures):
         await end(store, claim)
         assert count_by_queue(await unblock(store, dead.run_id)) == {"suite": 1}
 
+    @pytest.mark.core
     async def test_retry_restores_dependents_whatever_the_wording(self, store: Store, travel: Travel) -> None:
         [first] = await accepted(store, envelope())
         earlier, unrelated, cascaded = await accepted(store, *(after(first) for _ in range(3)))
-        await cancel_run(store, earlier, f"it waited for {first}, which takes too long")
+        # Version 0.1.0 stores an operator's cancellation like a cascade.
+        await cancel_run(store, earlier, CascadeReason(f"it waited for {first}, which takes too long"))
         await travel(1)
         await cancel_run(store, first)
-        await cancel_run(store, unrelated, "not needed")
-        await cancel_run(store, cascaded, f"{first} wurde abgebrochen")
+        await cancel_run(store, unrelated, f"not needed without {first}")
+        await cancel_run(store, cascaded, CascadeReason(f"{first} wurde abgebrochen"))
         await store.runs.reopen(first, None, None)
         runs = await store.runs.get_each([earlier, unrelated, cascaded])
         assert [run.is_blocked for run in runs] == [False, False, True]
 
+    @pytest.mark.core
+    async def test_batch_restores_dependents_since_its_first_cancellation(self, store: Store, travel: Travel) -> None:
+        batch_id = await store.batches.open(new_id(), "import")
+        dependents = await accepted(store, after(batch_id), after(batch_id))
+        for dependent in dependents:
+            await cancel_run(store, dependent, CascadeReason(batch_id))
+            await travel(1)
+            await store.batches.cancel(batch_id)
+        await store.dependencies.resume(batch_id)
+        assert [run.is_blocked for run in await store.runs.get_each(dependents)] == [False, True]
+
     async def test_retry_of_dead_letter_restores_no_dependent(self, store: Store) -> None:
         dead = await end(store, await taken(store), Outcome.FAILED, permanent=True)
         [dependent] = await accepted(store, after(dead.id))
-        await cancel_run(store, dependent, f"it waited for {dead.id}, which failed")
+        await cancel_run(store, dependent, CascadeReason(f"it waited for {dead.id}, which failed"))
         await store.runs.reopen(dead.id, None, None)
         assert (await store.runs.get(dependent)).state is RunState.CANCELED
 
