@@ -32,6 +32,7 @@ from actorjobs._store.schema.bulk import delete_among, fetch_among, insert_rows,
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
+    MAX_DIGEST_LENGTH,
     OrderRank,
     attempts,
     attempts_without_logs,
@@ -302,7 +303,9 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
     order_at = func.coalesce(runs.c.order_at, runs.c.available_at)
     connection.execute(holder.values(order_rank=OrderRank.HOLDING.value, order_at=order_at))
     values = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": f"corrupt: {corruption}"}
-    connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=None))
+    # Without a digest, the run would count as superseded. A corrupt one may not fit its column.
+    digest = case((func.length(finished_digest(connection)) <= MAX_DIGEST_LENGTH, finished_digest(connection)))
+    connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=digest))
 
 
 RUN_DETAILS = (

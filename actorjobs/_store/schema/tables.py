@@ -54,6 +54,8 @@ JOB_INDEX = "actorjobs_runs_job"
 
 metadata = MetaData()
 
+MAX_DIGEST_LENGTH = 80
+
 # The digests are templates, in which `{id}` stands for the run's ID as text.
 STARTED_DIGEST = "CASE WHEN unique_digest IS NOT NULL THEN replace(unique_digest, 'q', {id}) END"
 """The unique digest of a run that has started.
@@ -207,7 +209,7 @@ runs = Table(
     Column("lost_attempts", Integer, nullable=False, server_default="0"),
     Column("available_at", UtcDateTime, nullable=False),
     Column("expires_at", UtcDateTime),
-    Column("unique_digest", ShortText(80)),
+    Column("unique_digest", ShortText(MAX_DIGEST_LENGTH)),
     Column("order_rank", SmallInteger),
     Column("partition_key", ShortText(500), nullable=False, server_default=""),
     Column("attempt", Integer, nullable=False, server_default="0"),
