@@ -207,6 +207,7 @@ class Dispatches:
                 # were inserted.
                 inserted_ids = [other.run_id for other in results if isinstance(other, Accepted) and not other.existing]
                 delete_runs(connection, inserted_ids)
+                admission.restore_keys(range(len(results)))
                 if len(results) > 1:
                     result.args = (f"Envelope {index}: {result}",)
                 raise result

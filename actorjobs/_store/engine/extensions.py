@@ -14,7 +14,7 @@ path: one call to the dialect, which some databases execute as a single statemen
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
 from sqlalchemy import Connection
@@ -25,10 +25,14 @@ from actorjobs._store.sql.new_rows import NewRows
 
 
 class AdmissionResult(Protocol):
-    """Runs that have been inserted but have not yet affected any other run."""
+    """Runs that have been inserted but have not yet affected other runs, except to take their keys."""
 
     results: list[Accepted | Exception]
     """The result of each envelope, in order."""
+
+    def restore_keys(self, indexes: Iterable[int]) -> None:
+        """Give back the idempotency keys that the discarded envelopes at these positions have freed."""
+        ...
 
     def apply(self) -> None:
         """Update the affected runs, unless the engine has discarded the new runs."""

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import cache, partial
 from operator import itemgetter
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, select, update
 
@@ -57,6 +56,7 @@ Successors: TypeAlias = list[tuple[str, str]]
 Outcomes: TypeAlias = dict[int, Accepted | Exception]
 """The results of envelopes, by position."""
 
+_KEY_COLUMNS = ("idempotency_key", "key_expires_at")
 _HOLDER_COLUMNS = ("state", "attempt", "version", "first_version", "fingerprint", "key_expires_at")
 
 
@@ -89,6 +89,13 @@ def _find_freed(connection: Connection, new: Mapping[int, NewRun], holders: Mapp
     }
 
 
+class _Release(NamedTuple):
+    """A run as it was before it gave up its idempotency key, and the event to record."""
+
+    holder: Row
+    events: list[Row]
+
+
 @dataclass(slots=True)
 class _Result:
     """The result of each envelope, and the pending changes to other runs."""
@@ -104,6 +111,8 @@ class _Result:
     """The envelopes with their results, if any of them names another run or a batch."""
     renewed_keys: dict[str, str] = field(default_factory=dict[str, str])
     """The `deduplication_key` of each run that starts over after a compensation, by run ID."""
+    released: dict[int, _Release] = field(default_factory=dict[int, _Release])
+    """The idempotency key that each envelope has freed, by position."""
 
     def plan_successors(self, successions: Mapping[int, Succession]) -> dict[int, ReplayRefused]:
         """Choose the keys of runs that repeat others, and return the errors that forbid it."""
@@ -140,7 +149,16 @@ class _Result:
                 (accept([{"id": run_id, "attempt": 0}], principal=name) for run_id, name in names.items()),
             )
 
+    def restore_keys(self, indexes: Iterable[int]) -> None:
+        holders = [self.released.pop(index).holder for index in indexes if index in self.released]
+        update_runs(self.connection, {row["id"]: {name: row[name] for name in _KEY_COLUMNS} for row in holders})
+
     def apply(self) -> None:
+        if self.released:
+            taken = {row["idempotency_key"] for _, row in self.inserted}
+            free = [index for index, (holder, _) in self.released.items() if holder["idempotency_key"] not in taken]
+            self.restore_keys(index for index in free if isinstance(self.results[index], Exception))
+            record_events(self.connection, (release.events for release in self.released.values()))
         self._renew_keys((row["id"], envelope) for envelope, row in self.inserted)
         take_over(self.context, self.connection, self.successors)
         for envelope, row in self.inserted if self.successors else ():
@@ -319,7 +337,7 @@ class Admission:
         )
         ids = [holder["id"] for holder in holders.values()]
         load = cache(partial(context.fetch_by_id, connection, select(runs), ids, latest=True))
-        released: dict[str, tuple[Row, str]] = {}
+        released: dict[str, int] = {}
         for index, holder in holders.items():
             if holder["id"] in released:
                 continue  # The next insert decides which run gets the key.
@@ -330,11 +348,13 @@ class Admission:
             elif index in refusals and index not in expired:
                 outcomes[index] = refusals[index]
             else:
-                released[holder["id"]] = holder, new[index][0].id
+                released[holder["id"]] = index
                 if index not in expired:
                     result.successors.append((holder["id"], new[index][0].id))
-        if released:
-            _release_keys(connection, released.values(), now())
+        for holder in _release_keys(connection, [holders[index] for index in released.values()]):
+            index = released[holder["id"]]
+            events = build_events([holder], "key_released", RunState(holder["state"]), now(), to=new[index][0].id)
+            result.released[index] = _Release(holder, events)
         return outcomes
 
     def _follow_successors(
@@ -409,14 +429,13 @@ def _pop_own_runs(new: Mapping[int, NewRun], holders: dict[int, Row]) -> Outcome
     return {index: Accepted(run_id=holders.pop(index)["id"], existing=True) for index in own}
 
 
-def _release_keys(connection: Connection, released: Collection[tuple[Row, str]], now: datetime) -> None:
-    """Free the keys of the holders that are unchanged, for the runs with the paired IDs."""
+def _release_keys(connection: Connection, holders: Sequence[Row]) -> list[Row]:
+    """Free the keys of the holders that are unchanged, and return those holders."""
+    if not holders:
+        return []
     compared = ("id", "state", "idempotency_key")
     identify = itemgetter(*compared)
-    locked = set(map(identify, lock_rows(connection, select(*runs.c[compared]), (row["id"] for row, _ in released))))
-    unchanged = [(row, new_id) for row, new_id in released if identify(row) in locked]
-    update_runs(connection, {row["id"]: {"idempotency_key": None, "key_expires_at": None} for row, _ in unchanged})
-    record_events(
-        connection,
-        (build_events([row], "key_released", RunState(row["state"]), now, to=new_id) for row, new_id in unchanged),
-    )
+    locked = set(map(identify, lock_rows(connection, select(*runs.c[compared]), (row["id"] for row in holders))))
+    unchanged = [row for row in holders if identify(row) in locked]
+    update_runs(connection, {row["id"]: dict.fromkeys(_KEY_COLUMNS) for row in unchanged})
+    return unchanged

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import pytest
 
-from actorjobs._model.run import Accepted
+from actorjobs._model.run import Accepted, RunState
 from actorjobs._store.store import Store
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunNotFound
 from tests.store.conformance.support import (
@@ -16,6 +16,7 @@ from tests.store.conformance.support import (
     OpenTransaction,
     StoreFixtures,
     accepted,
+    brought_to,
     envelope,
     take,
 )
@@ -58,6 +59,20 @@ class Transactions(StoreFixtures):
                 await store.dispatches.insert_all([envelope(queue=kind), envelope(queue=kind)], transaction.tx)
                 await transaction.rollback()
             assert len(await peer.runs.list(EVERYTHING, limit=10, cursor=None)) == 0, kind
+
+    @pytest.mark.core
+    async def test_failed_group_frees_no_key(self, store: Store) -> None:
+        await accepted(store, envelope(idempotency_key="taken"))
+        for kind, begin in self.transactions(store).items():
+            dead = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key=kind, key_expires_in=3600)
+            history = await store.runs.history(dead.id)
+            group = [envelope(idempotency_key=kind), envelope(idempotency_key="taken", payload={"n": 2})]
+            async with begin() as transaction:
+                with pytest.raises(IdempotencyConflict):
+                    await store.dispatches.insert_all(group, transaction.tx)
+                await transaction.commit()
+            assert await store.runs.get(dead.id) == dead
+            assert await store.runs.history(dead.id) == history
 
     async def test_transaction_sees_its_own_idempotency_key(self, store: Store) -> None:
         for kind, begin in self.transactions(store).items():

@@ -28,6 +28,7 @@ from tests.store.conformance.support import (
     noted,
     run_id,
     take,
+    taken,
 )
 
 PAYLOAD = {"email": "ann@example.org", "n": 1}
@@ -49,6 +50,20 @@ async def dispatch_duplicate(store: Store, duplicate: Envelope) -> str:
 
 
 class Uniqueness(StoreFixtures):
+    async def test_rejected_duplicate_frees_no_key(self, store: Store) -> None:
+        rule = Unique(on_conflict="raise")
+        dead = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="key")
+        await accepted(store, unique(rule))
+        [result] = await store.dispatches.insert([unique(rule, idempotency_key="key")])
+        assert isinstance(result, DuplicateRun)
+        assert await store.runs.get(dead.id) == dead
+
+    @pytest.mark.core
+    async def test_quarantined_run_is_not_superseded(self, store: Store) -> None:
+        claim = await taken(store, unique=Unique(while_="queued").to_json())
+        await store.attempts.quarantine(claim.fence, "the result cannot be stored")
+        assert (await store.runs.reopen(claim.run_id, None, None)).state is RunState.QUEUED
+
     @pytest.mark.core
     async def test_duplicate_returns_existing_run(self, store: Store) -> None:
         [first] = await accepted(store, unique())
