@@ -309,7 +309,10 @@ class ScheduleStore(Repository):
         return [await self._context.database.write(lambda connection: self._postpone(connection, names[0], message))]
 
     def _postpone(self, connection: Connection, name: str, message: str) -> TickResult:
-        row = self._row(connection, name, lock=True)
+        query = select(schedules).where(self._in_namespace, schedules.c.name == name)
+        row = self._context.fetch_one(connection, query.with_for_update())
+        if row is None or row["due_at"] is None:  # It was deleted or paused after the tick rolled back.
+            return TickResult()
         self._change(connection, name, due_at=self._context.now(connection) + ERROR_DELAY, last_error=message)
         return TickResult(errors={} if row["last_error"] == message else {name: message})
 

@@ -46,6 +46,23 @@ def get_ticks(runs: Sequence[Run]) -> list[tuple[str, str]]:
 
 
 class Scheduling(StoreFixtures):
+    @pytest.mark.parametrize("is_deleted", [False, True])
+    async def test_failing_tick_respects_concurrent_change(
+        self, store: Store, peer: Store, travel: Travel, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+    ) -> None:
+        await put(store, schedule())
+        await travel(60)
+        write = store._database.write
+
+        async def change_and_fail(work: Any) -> None:
+            monkeypatch.setattr(store._database, "write", write)
+            await (peer.schedules.delete("a") if is_deleted else peer.schedules.pause("a", None))
+            raise ValueError("The tick failed.")
+
+        monkeypatch.setattr(store._database, "write", change_and_fail)
+        assert await tick(store) == TickResult()
+        assert [info.is_paused for info in await store.schedules.list()] == ([] if is_deleted else [True])
+
     @pytest.mark.core
     async def test_each_tick_creates_one_run_with_concurrent_workers(
         self, store: Store, peer: Store, foreign: Store, travel: Travel, clock: Clock
