@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, delete, func, insert, or_, select, text
+from sqlalchemy import ColumnElement, Connection, delete, func, or_, select, text, update
 
 from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
@@ -63,7 +63,7 @@ class LimitStore(Repository):
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys.
         """
-        rule = change(load_overrides(connection, self._context.namespace).get(key, Rule()))
+        rule = change(_lock_setting(connection, self._context, key).rule)
         if resume:
             _close_breakers(connection, self._context, key)
         _save_setting(connection, self._context.namespace, key, rule, reason)
@@ -133,26 +133,34 @@ class LimitStore(Repository):
         return [usage for usage in usages if usage.is_full]
 
 
+def _lock_setting(connection: Connection, context: StoreContext, key: str) -> LimitSetting:
+    """Lock and return an override, creating an empty one if there is none."""
+    identity = {"namespace": context.namespace, "name": key}
+    query = select(limit_settings).filter_by(**identity).with_for_update()
+    while True:  # The transaction that holds the lock may delete the row.
+        connection.execute(context.dialect.insert_or_ignore(limit_settings), [identity | {"rule": "{}"}])
+        if row := connection.execute(query).mappings().first():
+            return row_to_setting(row)
+
+
 def _save_setting(connection: Connection, namespace: str, key: str, rule: Rule, reason: str | None) -> None:
-    connection.execute(
-        delete(limit_settings).where(limit_settings.c.namespace == namespace, limit_settings.c.name == key)
-    )
-    if rule != Rule():
-        text = orjson.dumps(rule_to_json(rule)).decode()
-        values = {"namespace": namespace, "name": key, "rule": text, "reason": sanitize_text(reason)}
-        connection.execute(insert(limit_settings).values(values))
+    """Update a locked override, or delete it if the rule is empty."""
+    values = {"rule": orjson.dumps(rule_to_json(rule)).decode(), "reason": sanitize_text(reason)}
+    statement = delete(limit_settings) if rule == Rule() else update(limit_settings).values(values)
+    connection.execute(statement.filter_by(namespace=namespace, name=key))
 
 
-def move_settings(connection: Connection, namespace: str, originals: Mapping[str, str]) -> None:
+def move_settings(connection: Connection, context: StoreContext, originals: Mapping[str, str]) -> None:
     """Move overrides that were set under a name before it was known to be an alias."""
-    settings = load_settings(connection, namespace)
-    rules = {setting.key: setting.rule for setting in settings}
-    for setting in settings:
-        key = original_key(setting.key, originals)
-        if key != setting.key:
-            rules[key] = override_rule(setting.rule, rules.get(key))
-            _save_setting(connection, namespace, setting.key, Rule(), None)
-            _save_setting(connection, namespace, key, rules[key], setting.reason)
+    for alias in load_overrides(connection, context.namespace):
+        key = original_key(alias, originals)
+        if key != alias:
+            old = _lock_setting(connection, context, alias)
+            new = _lock_setting(connection, context, key)
+            _save_setting(connection, context.namespace, alias, Rule(), None)
+            _save_setting(
+                connection, context.namespace, key, override_rule(old.rule, new.rule), old.reason or new.reason
+            )
 
 
 def _close_breakers(connection: Connection, context: StoreContext, key: str) -> None:

@@ -101,5 +101,5 @@ class JobStore(Repository):
         jobs = self._context.jobs
         jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions, queues, worker=worker))
         histories = jobs.load(connection)
-        move_settings(connection, self._context.namespace, map_original_keys(histories.values()))
+        move_settings(connection, self._context, map_original_keys(histories.values()))
         return histories

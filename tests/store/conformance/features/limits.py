@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -74,6 +75,14 @@ def customers(claims: Sequence[Claim]) -> dict[str, int]:
 
 
 class Limiting(StoreFixtures):
+    @pytest.mark.core
+    async def test_concurrent_overrides_are_all_applied(self, store: Store, peer: Store) -> None:
+        def increment(rule: Rule) -> Rule:
+            return replace(rule, concurrency=(rule.concurrency or 0) + 1)
+
+        await asyncio.gather(*(client.limits.set("api", increment) for client in [store, peer] * 4))
+        assert await store.limits.overrides() == {"api": Rule(concurrency=8)}
+
     async def test_concurrency_limit_applies_per_key(self, store: Store) -> None:
         await set_limits(store, aj.Concurrency(2, by="customer_id"))
         await accepted(store, *(for_customer(customer) for customer in (1, 1, 1, 1, 2, 2, 2, None, None, None)))
