@@ -128,10 +128,10 @@ class Limiter:
             limit, _ = self.rule.rate
             remaining = sum(count for _, count in recent)
             for at, count in recent:
-                remaining -= count
                 if remaining < limit:
-                    moments.append(at + self._period)
                     break
+                remaining -= count
+                moments.append(at + self._period)
         return max(moments, default=None)
 
     def _recent_starts(self) -> list[tuple[int, int]]:

@@ -186,3 +186,10 @@ def test_weight_applies_to_long_and_numeric_values(tenant: str, listed: object) 
     partitions = make_partitions(fair_by="tenant", weights={listed: 3})
     key = partitions.compute_key(aj.Envelope(job="of:job", queue="default", tenant=tenant))
     assert partitions.weight("default", key.partition("=")[2]) == 3
+
+
+def test_unused_rate_does_not_prolong_an_open_breaker() -> None:
+    limiter = Limiter(rule=Rule(rate=(100, 3600.0), breaker=(1, 1, 30.0)))
+    limiter.take(5)
+    limiter.record_outcome(0, failed=True)
+    assert limiter.available_at == 30 * SECOND
