@@ -106,13 +106,13 @@ def _run_callbacks(session: Session, *, committed: bool, within: SessionTransact
     pending = session.info.get(_CALLBACKS)
     if not pending:
         return
-    due = [entry for entry in pending if within is None or _is_within(entry[0], within)]
-    session.info[_CALLBACKS] = [entry for entry in pending if entry not in due]
-    for _, callback in due:
+    session.info[_CALLBACKS] = [entry for entry in pending if not _is_within(entry[0], within)]
+    for callback in [callback for transaction, callback in pending if _is_within(transaction, within)]:
         callback(committed)
 
 
-def _is_within(transaction: Any, outer: SessionTransaction) -> bool:
+def _is_within(transaction: Any, outer: SessionTransaction | None) -> bool:
+    """Return whether `outer` encloses a transaction. `None` encloses all of them."""
     while transaction is not None and transaction is not outer:
         transaction = transaction.parent
     return transaction is outer

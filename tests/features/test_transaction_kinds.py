@@ -14,11 +14,12 @@ import pytest
 from psycopg.rows import dict_row
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
 from actorjobs import events
+from actorjobs._store.commit_hooks import after_transaction
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from tests.store.databases import create_database, drop_database
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
@@ -304,3 +305,21 @@ async def test_schedule_follows_the_transaction(every_url: str) -> None:
             await runtime.schedules.put(aj.Schedule("kept", job=mail.envelope(9), every=60), tx=session)
             await session.commit()
         assert [(found.name, found.payload) for found in await runtime.schedules.list()] == [("kept", {"order": 9})]
+
+
+def test_commit_does_not_compare_its_callbacks() -> None:
+    """Comparing them would take quadratic time."""
+    calls: list[bool] = []
+
+    class Callback:
+        def __call__(self, committed: bool) -> None:
+            calls.append(committed)
+
+        def __eq__(self, other: object) -> bool:
+            raise AssertionError("The callbacks were compared.")
+
+    with Session() as session:
+        after_transaction(session, Callback())
+        after_transaction(session, Callback())
+        session.commit()
+    assert calls == [True, True]
