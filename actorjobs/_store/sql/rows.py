@@ -13,12 +13,13 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from datetime import datetime
 from functools import cache
 from typing import Any, NamedTuple, TypeAlias, TypedDict, TypeVar, cast
 
 import orjson
+from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Boolean, Double, Integer, Table
 
 from actorjobs._codec import MAX_DEPTH, decode, decode_frames, encode, encode_error, error_group
@@ -494,7 +495,9 @@ def metadata_to_row(metadata: WorkerMetadata) -> dict[str, str | None]:
     }
 
 
-_DEFAULTS: Mapping[str, Any] = asdict(WorkerMetadata())
+@cache
+def _metadata_adapter() -> TypeAdapter[WorkerMetadata]:
+    return TypeAdapter(WorkerMetadata)
 
 
 def parse_worker_metadata(text: str | None) -> WorkerMetadata | None:
@@ -502,16 +505,13 @@ def parse_worker_metadata(text: str | None) -> WorkerMetadata | None:
     stored = read_json_column({"metadata": text}, "metadata", dict, [])
     if stored is None:
         return None
-    # Ignore unknown fields, which a newer worker may have written.
-    values: dict[str, Any] = {
-        name: value for name, value in stored.items() if name in WorkerMetadata.__dataclass_fields__
-    }
-    values["schedules"] = tuple(stored.get("schedules", ()))
-    return WorkerMetadata(**{name: value for name, value in values.items() if _has_expected_type(name, value)})
-
-
-def _has_expected_type(name: str, value: Any) -> bool:
-    return _DEFAULTS[name] is None or isinstance(value, type(_DEFAULTS[name]))
+    validate = _metadata_adapter().validate_python
+    try:
+        metadata = validate(stored)  # This ignores unknown fields, which a newer worker may have written.
+    except ValidationError as error:
+        invalid = {detail["loc"][0] for detail in error.errors()}
+        metadata = validate({name: value for name, value in stored.items() if name not in invalid})
+    return replace(metadata, schedules=tuple(metadata.schedules))
 
 
 SUMMARY_COLUMNS = ("id", "job", "queue", "tenant", "batch", "state", "attempt", "seq", "cancel_requested_at")

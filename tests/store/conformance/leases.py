@@ -6,11 +6,13 @@ import asyncio
 import itertools
 from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Outcome, RunState
+from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._worker.maintenance.rescue import lost_settlement
@@ -32,6 +34,12 @@ from tests.store.conformance.support import (
 
 
 class Leasing(StoreFixtures):
+    async def test_corrupt_metadata_keeps_its_valid_fields(self, store: Store) -> None:
+        await store.workers.register(worker())
+        corrupt: dict[str, Any] = {"schedules": None, "version": [], "jobs": {"a": "new"}}
+        await store.workers.update_metadata(OWNER, WorkerMetadata(connections=3, **corrupt))
+        assert [info.metadata for info in await store.workers.list()] == [WorkerMetadata(connections=3)]
+
     async def test_registered_worker_is_listed(self, store: Store, peer: Store, foreign: Store, clock: Clock) -> None:
         registered_at = await store.workers.register(
             worker(host=NASTY, boot_id="b" * 36, pid=2**31 - 1, lock_path=f"/tmp/{NASTY}")
