@@ -57,7 +57,7 @@ from actorjobs._store.schema.tables import (
     operations,
     runs,
 )
-from actorjobs._store.search.filters import build_condition
+from actorjobs._store.search.filters import build_condition, with_implied_states
 from actorjobs._store.search.history import build_history, find_dispatcher_name
 from actorjobs._store.search.pagination import (
     COUNTED_COLUMNS,
@@ -611,7 +611,7 @@ def _may_be_deleted(row: Row) -> bool:
 
 def _split_by_index(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
     """Split a count into conditions that can each use an index, where that helps."""
-    states = where.state or tuple(RunState)
+    states = with_implied_states(where).state or tuple(RunState)
     is_by_state = where == RunFilter(state=where.state)
     if where.batch is None and RunState.SUCCEEDED in states and indexed_tenants(where):
         return [(as_indexed(HAS_TENANT_SQL),)]

@@ -14,12 +14,11 @@ from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
-from actorjobs._store.search.filters import build_condition
+from actorjobs._store.search.filters import FAILING, build_condition
 from actorjobs._store.search.statistics import floor
 
 ALL = RunFilter()
 MAX_GROUPS = 200
-FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
 _TIME_DIGITS = 8
 """The length of the ID prefix that gives a run's creation time to within 66 seconds."""
 HALF_AN_HOUR = 1800

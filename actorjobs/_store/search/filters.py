@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
+from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._jobs.dispatch.stored_fields import unstorable
@@ -19,6 +20,13 @@ from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
 
+FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
+
+
+def with_implied_states(where: RunFilter) -> RunFilter:
+    """Restrict a filter on error groups to the failing runs, unless it names other states."""
+    return replace(where, state=FAILING) if where.error is not None and where.state is None else where
+
 
 def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bool]:
     """Build the condition for the matching runs of this namespace."""
@@ -26,13 +34,18 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
     texts += [where.worker, where.idempotency_key, *(where.payload or {}), *(where.payload or {}).values()]
     if any(unstorable(text) for text in texts if text is not None):
         return false()
-    conditions: list[ColumnElement[bool]] = [runs.c.namespace == context.namespace]
+    columns = _match_columns(context, with_implied_states(where))
+    content = _match_content(context.dialect, where)
+    return and_(runs.c.namespace == context.namespace, *columns, *_match_history(where), *content)
+
+
+def _match_columns(context: StoreContext, where: RunFilter) -> Iterator[ColumnElement[bool]]:
     if where.state is not None:
-        conditions.append(runs.c.state.in_([state.value for state in where.state]))
+        yield runs.c.state.in_([state.value for state in where.state])
     if where.job is not None:
         jobs, prefixes = expand_jobs(where.job, context.jobs.names)
         by_prefix = [func.substr(runs.c.job, 1, len(prefix)) == prefix for prefix in prefixes if not unstorable(prefix)]
-        conditions.append(or_(_is_any_of(runs.c.job, jobs), *by_prefix))
+        yield or_(_is_any_of(runs.c.job, jobs), *by_prefix)
     for column, value in (
         ("parent", where.parent),
         ("batch", where.batch),
@@ -40,29 +53,35 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
         ("idempotency_key", where.idempotency_key),
     ):
         if value is not None:
-            conditions.append(runs.c[column] == value)
+            yield runs.c[column] == value
     for column, names in (("queue", where.queue), ("tenant", where.tenant)):
         if names is not None:
-            conditions.append(_is_any_of(runs.c[column], as_names(names)))
+            yield _is_any_of(runs.c[column], as_names(names))
     if where.error is not None:
-        conditions.append(runs.c.error_group.in_(where.error))
-    for path, value in (where.payload or {}).items():
-        conditions.append(context.dialect.json_text(runs.c.payload, path.split(".")) == value)
-    if where.tag is not None:
-        conditions.append(context.dialect.contains(runs.c.tags, orjson.dumps(where.tag).decode()))
+        yield runs.c.error_group.in_(where.error)
+
+
+def _match_history(where: RunFilter) -> Iterator[ColumnElement[bool]]:
     if where.since is not None:
-        conditions.append(runs.c.inserted_at >= where.since.astimezone(UTC))
+        yield runs.c.inserted_at >= where.since.astimezone(UTC)
     if where.until is not None:
-        conditions.append(runs.c.inserted_at < where.until.astimezone(UTC))
+        yield runs.c.inserted_at < where.until.astimezone(UTC)
     if where.finished_since is not None:
-        conditions.append(runs.c.finished_at >= where.finished_since.astimezone(UTC))
+        yield runs.c.finished_at >= where.finished_since.astimezone(UTC)
     if where.replayed is not None:
-        conditions.append(runs.c.replayed_as.is_not(None) if where.replayed else runs.c.replayed_as.is_(None))
+        yield runs.c.replayed_as.is_not(None) if where.replayed else runs.c.replayed_as.is_(None)
     if where.has_journal is not None:
         has_entry = select(steps.c.run_id).where(steps.c.run_id == runs.c.id).exists()
-        conditions.append(has_entry if where.has_journal else not_(has_entry))
-    conditions += [_matches_term(context.dialect, term) for term in parse_search_terms(where.search)]
-    return and_(true(), *conditions)
+        yield has_entry if where.has_journal else not_(has_entry)
+
+
+def _match_content(dialect: Dialect, where: RunFilter) -> Iterator[ColumnElement[bool]]:
+    for path, value in (where.payload or {}).items():
+        yield dialect.json_text(runs.c.payload, path.split(".")) == value
+    if where.tag is not None:
+        yield dialect.contains(runs.c.tags, orjson.dumps(where.tag).decode())
+    for term in parse_search_terms(where.search):
+        yield _matches_term(dialect, term)
 
 
 def _is_any_of(column: ColumnElement[Any], names: Sequence[str]) -> ColumnElement[bool]:

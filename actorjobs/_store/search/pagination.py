@@ -11,7 +11,6 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 from uuid import UUID
 
@@ -35,8 +34,7 @@ from actorjobs._store.schema.tables import (
     as_indexed,
     runs,
 )
-from actorjobs._store.search.error_groups import FAILING
-from actorjobs._store.search.filters import build_condition
+from actorjobs._store.search.filters import build_condition, with_implied_states
 from actorjobs._support.sequences import batched
 from actorjobs.errors import InvalidOption, ValueRejected
 
@@ -96,9 +94,7 @@ class Scan:
     def __init__(
         self, context: StoreContext, where: RunFilter, *, oldest_first: bool, omit_large: bool = False
     ) -> None:
-        if where.error is not None and where.state is None:
-            # Error groups only count failing runs.
-            where = replace(where, state=FAILING)
+        where = with_implied_states(where)
         self._context = context
         self._matches = build_condition(context, where)
         self._where = where

@@ -20,6 +20,7 @@ from tests.store.conformance.support import (
     StoreFixtures,
     Travel,
     accepted,
+    cancel_run,
     ending,
     envelope,
     run_id,
@@ -60,6 +61,13 @@ class Searching(StoreFixtures):
         assert (groups["OSError"].dead_lettered, groups["OSError"].example) == (1, other)
         assert await find_ids(store, error=(group.id,)) == [second, first]
         assert [match.id for match in await store.errors.list(group.id)] == [group.id]
+
+    async def test_error_filter_counts_the_runs_that_it_lists(self, store: Store) -> None:
+        dead = await create_failed_run(store, failure("refused"))
+        await cancel_run(store, await create_failed_run(store, failure("refused"), permanent=False, max_attempts=3))
+        [group] = await store.errors.list()
+        assert await find_ids(store, error=(group.id,)) == [dead]
+        assert sum((await store.runs.count_by_state(RunFilter(error=(group.id,)))).values()) == 1
 
     async def test_reopened_run_leaves_its_error_group(self, store: Store) -> None:
         run_id = await create_failed_run(store, failure("no"))
