@@ -13,6 +13,7 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
+from actorjobs._runtime.runtime import get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import require_action
@@ -60,7 +61,7 @@ async def show_batch(ctx: RequestContext) -> Response:
     flow, children = await ctx.data.batch_contents(batch, max_runs=MAX_CELLS, max_children=MAX_CHILD_BATCHES)
     runs = ctx.runtime.runs
     now = await ctx.data.now()
-    counts = Counter((await runs.counts(batch=batch.id)).states)
+    counts = Counter(await get_admin(ctx.runtime).reports.count_by_state(batch=batch.id))
     failed_runs: list[Run] = []
     for state in FAILED_STATES:
         if counts[state]:
