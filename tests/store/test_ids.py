@@ -19,8 +19,11 @@ from actorjobs._store.durable.inbox import Message
 from actorjobs._store.schema.columns import HexBytes, id_text
 from actorjobs._store.schema.tables import KEEPS_RESULT, metadata, runs, waits
 from actorjobs._store.store import Store
+from actorjobs._support.clock import VirtualClock
+from actorjobs.errors import RunNotFound
+from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.support import accepted, ending, envelope, take
-from tests.store.databases import Stores, transactions_on
+from tests.store.databases import Stores, opening, transactions_on
 from tests.support.waiting import TIMEOUT_SECONDS
 
 TRACEPARENT = "01-5c27005c27005c27005c27005c2700ff-e2275c00250a1a22-03"
@@ -224,3 +227,10 @@ async def test_batch_is_kept_while_its_run_is_awaited(store: Store) -> None:
         await connection.execute(waits.insert().values(wait_row))
     await store.retention.purge({aj.RunState.SUCCEEDED: 0.0}, 10)
     assert [info.id for info in await store.batches.list(name=None, limit=10, cursor=None)] == [kept]
+
+
+async def test_dispatch_with_more_dependencies_than_a_statement_has_parameters(postgres_url: str) -> None:
+    async with opening(postgres_url) as open_store:
+        store = await open_store("default", VirtualClock())
+        with pytest.raises(RunNotFound):
+            await store.dispatches.insert_all([after(*(new_id() for _ in range(64))) for _ in range(512)])

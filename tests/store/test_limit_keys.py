@@ -104,3 +104,9 @@ async def test_breaker_counts_failure_after_its_row_is_deleted(store: Store) -> 
     await delete_keys(store)
     await end(store, claim, Outcome.FAILED)
     assert await claim_runs(store) == []
+
+
+async def test_usage_of_more_keys_than_a_statement_has_parameters(postgres_url: str) -> None:
+    async with opening(postgres_url) as open_store:
+        store = await set_limits(await open_store("default", VirtualClock()), aj.Concurrency(1, by="customer_id"))
+        assert len(await store.limits.usage([f"customer_id={number}" for number in range(2**15)], limit=5)) == 5

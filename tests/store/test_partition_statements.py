@@ -33,7 +33,7 @@ async def store(any_url: str) -> AsyncGenerator[Store]:
 
 @pytest.fixture
 def sql(store: Store) -> PartitionSql:
-    return PartitionSql(store._context.dialect, SystemClock())  # pyright: ignore[reportPrivateUsage]
+    return PartitionSql(store._context.dialect)  # pyright: ignore[reportPrivateUsage]
 
 
 @pytest.fixture

@@ -400,7 +400,9 @@ def _count_members(connection: Connection, ids: Sequence[str]) -> dict[str, dict
         return query.add_columns(batch, state, func.count()).where(batch.in_(ids)).group_by(batch, state)
 
     def read_counter(state: RunState, counter: ColumnElement[Any]) -> Any:
-        return select(id_text(batches.c.id), literal(state.value), counter.cast(Integer)).where(batches.c.id.in_(ids))
+        return select(id_text(batches.c.id), literal(state.value), counter.cast(Integer)).where(
+            among(batches.c.id, ids)
+        )
 
     # A deletion moves runs into the batch's counters, so one statement must read both.
     members: Any = union_all(
@@ -446,7 +448,7 @@ def check_batches_open(
     finish while a run is being added.
     """
     columns = batches.c.id, batches.c.ended_at, batches.c.canceled_at
-    query = select(*columns).where(batches.c.id.in_(ids), batches.c.namespace == context.namespace)
+    query = select(*columns).where(among(batches.c.id, ids), batches.c.namespace == context.namespace)
     rows = {row.id: row for row in connection.execute(query.with_for_update(read=True))}
     errors: dict[str, RunNotFound | RunStateConflict] = {}
     for batch_id in ids:
@@ -666,7 +668,7 @@ def perform_actions(
 
 def find_parent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the IDs of the parents of these batches."""
-    query = select(batches.c.parent).where(batches.c.id.in_(ids), batches.c.parent.is_not(None))
+    query = select(batches.c.parent).where(among(batches.c.id, ids), batches.c.parent.is_not(None))
     return set(connection.execute(query).scalars()) if ids else set()
 
 
@@ -676,7 +678,7 @@ def reopen_batches(connection: Connection, rows: Sequence[Row]) -> None:
     finalizing = {parse_batch_id(batch) for batch in batch_values if batch.startswith("finally:")}
     # Keep `finally_at` when a `finally` callback is retried, or the batch would dispatch it again.
     if finalizing:
-        connection.execute(update(batches).where(batches.c.id.in_(finalizing)).values(**_RESUMED))
+        connection.execute(update(batches).where(among(batches.c.id, finalizing)).values(**_RESUMED))
     members = {parse_batch_id(batch) for batch in batch_values} - finalizing
     dependents = find_dependent_batches(connection, [row["id"] for row in rows]) | find_parent_batches(
         connection, finalizing
@@ -697,9 +699,9 @@ def resume_batches(connection: Connection, ids: Collection[str]) -> None:
     has_ended = or_(*(batches.c[name].is_not(None) for name in ("ended_at", "canceled_at", "finally_at")))
     values = _RESUMED | {"canceled_at": None, "finally_at": None}
     if affected:
-        in_order = select(batches.c.id).where(batches.c.id.in_(affected)).order_by(batches.c.id)
+        in_order = select(batches.c.id).where(among(batches.c.id, affected)).order_by(batches.c.id)
         connection.execute(in_order.with_for_update())  # One of them may be finishing concurrently.
-        conditions = batches.c.id.in_(affected), has_ended
+        conditions = among(batches.c.id, affected), has_ended
         # A batch that was canceled while it was being filled is sealed with the runs that it has.
         was_open = update(batches).where(*conditions, batches.c.sealed_at.is_(None))
         connection.execute(was_open.values(sealed_at=batches.c.canceled_at))
@@ -756,7 +758,7 @@ def seal_abandoned_batches(context: StoreContext, connection: Connection, run_id
     )
     if unsealed:
         values = {"sealed_at": context.now(connection), "state": BatchState.RUNNING.value}
-        connection.execute(update(batches).where(batches.c.id.in_(unsealed)).values(**values))
+        connection.execute(update(batches).where(among(batches.c.id, unsealed)).values(**values))
         resume_batches(connection, unsealed)
 
 

@@ -16,7 +16,7 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import check_batches_open
 from actorjobs._store.dependencies.graph import Upstream, find_dependents
 from actorjobs._store.dependencies.successors import add_to_batches, find_current_holders
-from actorjobs._store.schema.bulk import insert_rows
+from actorjobs._store.schema.bulk import fetch_among, insert_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.rows import Row
@@ -209,15 +209,11 @@ def _find_cycle(envelopes: Sequence[Envelope]) -> Sequence[str]:
 
 def _existing_ids(context: StoreContext, connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the IDs that belong to an existing run or batch."""
-    queries = (
-        select(table.c.id).where(table.c.id.in_(ids), table.c.namespace == context.namespace)
-        for table in (runs, batches)
-    )
-    return {
-        existing_id
-        for query in queries
-        for existing_id in connection.execute(context.dialect.read_latest(query)).scalars()
-    }
+    existing: set[str] = set()
+    for table in (runs, batches):
+        query = context.dialect.read_latest(select(table.c.id).where(table.c.namespace == context.namespace))
+        existing.update(row["id"] for row in fetch_among(connection, query, table.c.id, ids))
+    return existing
 
 
 def record_dependencies(
@@ -228,8 +224,8 @@ def record_dependencies(
     # A chain link may have resolved to an existing run with a different ID.
     ids = {envelope.id: result.run_id for envelope, result in accepted}
     external_ids = {after.id for envelope, _ in accepted for after in envelope.after} - ids.keys()
-    replaced = select(runs.c.id).where(runs.c.id.in_(external_ids), runs.c.replayed_as.is_not(None))
-    holders = find_current_holders(context, connection, connection.scalars(replaced) if external_ids else ())
+    replaced = select(runs.c.id).where(runs.c.replayed_as.is_not(None))
+    holders = find_current_holders(context, connection, context.fetch_by_id(connection, replaced, external_ids))
     ids |= {run_id: holder["id"] for run_id, holder in holders.items()}
     input_fields: dict[tuple[str, str], str | None] = {
         (ids.get(after.id, after.id), result.run_id): None

@@ -96,7 +96,7 @@ class PartitionClaimer:
     def __init__(self, context: StoreContext, locks: KeyLocks) -> None:
         self._context = context
         self._locks = locks
-        self._sql = PartitionSql(context.dialect, context.clock)
+        self._sql = PartitionSql(context.dialect)
         self._versions = LimitVersions(context)
         self._upcast_keys = UpcastKeys(context)
         self.ordering = Ordering(context, self._sql)

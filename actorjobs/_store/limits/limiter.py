@@ -51,8 +51,7 @@ def _state_adapter() -> TypeAdapter[_State]:
 class Limiter:
     """The concurrency, rate and circuit breaker state of one limit key.
 
-    `running` (the number of running runs with this key) and `now` are not stored. The
-    caller sets them after loading the state.
+    `running` (the number of running runs with this key) and `now` are not stored.
     """
 
     rule: Rule
@@ -76,13 +75,13 @@ class Limiter:
     """Whether a run has started since the state was loaded."""
 
     @classmethod
-    def load(cls, rule: Rule, text: str | None) -> Limiter:
+    def load(cls, rule: Rule, text: str | None, running: int = 0, now: int = 0) -> Limiter:
         """Restore a limiter from its stored state, or reset it if that is corrupt."""
         try:
             state = _state_adapter().validate_json(text or "{}")
         except ValidationError:
             state = _State()
-        return cls(rule=rule, **cast("dict[str, Any]", state))
+        return cls(rule=rule, running=running, now=now, **cast("dict[str, Any]", state))
 
     def dump(self) -> str | None:
         """Return the state to store, or `None` if it equals the state of a new key."""
@@ -181,8 +180,12 @@ class Limiter:
             self.until = self.now + round(pause * SECOND)
             self.probe_started_at = None
         else:
-            self.attempts = ""
-            self.until = None
-            self.probe_started_at = None
+            self.close_breaker()
             self.since = started
+        self.is_changed = True
+
+    def close_breaker(self) -> None:
+        self.attempts = ""
+        self.until = None
+        self.probe_started_at = None
         self.is_changed = True

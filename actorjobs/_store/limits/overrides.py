@@ -17,13 +17,13 @@ from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
+from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
-from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.reports import LimitSetting, LimitUsage
-from actorjobs._store.schema.columns import from_micros, to_micros
+from actorjobs._store.schema.columns import from_micros
 from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,
     RUNNING_SQL,
@@ -85,22 +85,23 @@ class LimitStore(Repository):
         keys = {key for key in overrides if "=" in key and limit_name(key) not in DYNAMIC}
         return UpcastKeys(self._context).find_escaping(connection, keys) if keys else ()
 
-    async def usage(
-        self, keys: Collection[str] | None = None, *, limit: int = 100, before: str | None = None
+    @reads
+    def usage(
+        self,
+        connection: Connection,
+        keys: Collection[str] | None = None,
+        *,
+        limit: int = 100,
+        before: str | None = None,
     ) -> Sequence[LimitUsage]:
         """Return the usage of these limit keys, or of all keys if `keys` is `None`.
 
         Keys with the most waiting runs come first. If `before` is a run ID, only runs
         that were accepted before that run count as waiting.
         """
-
-        def work(connection: Connection) -> Sequence[LimitUsage]:
-            older = () if before is None else (runs.c.id < before,)
-            return compute_usage(
-                connection, self._context, keys, _count_by_key(connection, self._context, WAITING_SQL, *older)
-            )
-
-        usages = await self._context.database.read(work)
+        older = () if before is None else (runs.c.id < before,)
+        waiting = _count_by_key(connection, self._context, WAITING_SQL, *older)
+        usages = compute_usage(connection, self._context, keys, waiting)
         return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
 
     @reads
@@ -122,15 +123,13 @@ class LimitStore(Repository):
         row = self._context.fetch_run_row(connection, run_id)
         return OrderStatus(row["order_key"], is_holder(row), is_overtaken(connection, row))
 
-    async def exhausted(self, keys: Collection[str]) -> Sequence[LimitUsage]:
+    @reads
+    def exhausted(self, connection: Connection, keys: Collection[str]) -> Sequence[LimitUsage]:
         """Return the usage of the keys that cannot start a run now.
 
         Waiting runs are not counted.
         """
-        usages = await self._context.database.read(
-            lambda connection: compute_usage(connection, self._context, keys, Counter())
-        )
-        return [usage for usage in usages if usage.is_full]
+        return [usage for usage in compute_usage(connection, self._context, keys, Counter()) if usage.is_full]
 
 
 def _lock_setting(connection: Connection, context: StoreContext, key: str) -> LimitSetting:
@@ -168,15 +167,10 @@ def _close_breakers(connection: Connection, context: StoreContext, key: str) -> 
     matches_key = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
     conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key
     query = select(limit_keys.c.name, limit_keys.c.state).where(*conditions).order_by(limit_keys.c.name)
-    states: dict[str, str | None] = {}
-    for name, state in connection.execute(query.with_for_update()).all():
-        limiter = Limiter.load(Rule(), state)
-        limiter.attempts = ""
-        limiter.until = None
-        limiter.probe_started_at = None
-        states[name] = limiter.dump()
-    sql = PartitionSql(context.dialect, context.clock)
-    sql.save_keys(connection, context.namespace, states, context.now(connection))
+    limiters = {name: Limiter.load(Rule(), state) for name, state in connection.execute(query.with_for_update())}
+    for limiter in limiters.values():
+        limiter.close_breaker()
+    KeyLocks(context).save(connection, LockedKeys(limiters, context.now(connection)))
 
 
 # Claims send this statement, and their transactions accept only text.
@@ -223,19 +217,13 @@ def compute_usage(
     rules = {key: partitions.rule(key) or Rule() for key in keys if partitions.rule(key) is not None or key in settings}
     if not rules:
         return []
-    conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.name.in_(rules)
-    states = {row.name: row.state for row in connection.execute(select(limit_keys).where(*conditions))}
-    now = context.now(connection)
     usages: list[LimitUsage] = []
-    for key, rule in rules.items():
-        limiter = Limiter.load(rule, states.get(key))
-        limiter.running = running[key]
-        limiter.now = to_micros(now)
+    for key, limiter in load_limiters(connection, context.namespace, rules, running, context.now(connection)).items():
         setting = settings.get(key) or settings.get(limit_name(key))
         usages.append(
             LimitUsage(
                 key=key,
-                rule=rule,
+                rule=limiter.rule,
                 is_full=limiter.available == 0,
                 available_at=None if limiter.available_at is None else from_micros(limiter.available_at),
                 running=running[key],

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partitions import PARKED, has_order_value, parse_limit_keys, parse_order_key
+from actorjobs._jobs.partitions import PARKED, has_order_value, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -27,8 +27,7 @@ from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRan
 from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, NewKeys
 from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
-from actorjobs._store.sql.syntax import statement, union_all
-from actorjobs._support.clock import Clock
+from actorjobs._store.sql.syntax import SqlSyntax, statement, union_all
 
 SCAN_BATCH_SIZE: Final = 500
 MAX_SCAN_BATCHES: Final = 10
@@ -148,23 +147,33 @@ class SolePartition(NamedTuple):
     """The jobs whose runs belong in the partition, regardless of their payload and tenant."""
 
 
+def select_keys_sql(syntax: SqlSyntax, lock: Literal["wait", "skip"] | None) -> str:
+    """Build the query for the states of the limit keys in `:keys`.
+
+    If `lock` is set, the rows are locked. The value of `lock` selects whether rows
+    that another transaction has locked are waited for or skipped.
+    """
+    is_listed = syntax.in_list.format(column="name", name="keys")
+    rows = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {is_listed}"
+    if lock == "wait":
+        # Sort by an expression, or PostgreSQL would read all keys to get them in index order.
+        return syntax.lock_with_timeout.format(rows=rows, order="ORDER BY concat(name, '')" if syntax.locks else "")
+    return f"SELECT {rows} {syntax.skip_locked if lock else ''}"
+
+
 class PartitionSql:
     """The partition statements for one database.
 
     The statements use the database's time unless the clock is virtual.
     """
 
-    def __init__(self, dialect: Dialect, clock: Clock) -> None:
+    def __init__(self, dialect: Dialect) -> None:
         syntax = self._syntax = dialect.syntax
         self._dialect = dialect
-        self._clock = clock
         self.by_id = ClaimById(syntax)
         now = ":now" if dialect.binds_time else syntax.now
-        self._binds_time = dialect.binds_time
         due = f"actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')}"
         skipping = syntax.skip_locked
-        # Sort by an expression, or PostgreSQL would read all keys to get them in index order.
-        in_order = "ORDER BY concat(name, '')" if syntax.locks else ""
         in_queue = "namespace = :ns AND queue = :queue"
         is_free = f"""available_at <= {now} AND (expires_at IS NULL OR expires_at > {now})
   AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
@@ -225,29 +234,18 @@ WHERE {in_queue} AND {waiting} AND {self._in_list("partition_key", "keys")}
 LIMIT :most {skipping}"""
             for waiting in syntax.is_waiting
         ]
-        keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
-        self._keys = {
-            "wait": self._text(syntax.lock_with_timeout.format(rows=keys, order=in_order)),
-            "skip": self._text(f"SELECT {keys} {skipping}"),
-            None: self._text(f"SELECT {keys}"),
-        }
         self._claim_sole_partition = _CLAIM_SOLE_PARTITION.format(
             other_runs=", ".join(
                 f"(SELECT 1 FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND {others} AND {claimable} "
                 "ORDER BY partition_key LIMIT 1)"
                 for others in _OTHER_PARTITIONS
             ),
-            lock_keys=self._keys["wait"].text,
+            lock_keys=select_keys_sql(syntax, "wait"),
             running=RUNNING_LIMITED_SQL,
             first_runs=first_runs,
             start=start_sql(syntax, now),
             columns=CLAIMED_SQL,
         )
-        self._add_keys = self._text(syntax.add_keys)
-        self._save_keys = self._text(syntax.save_keys)
-        self._count_running = self._text(f"""
-SELECT '' AS partition_key, 0 AS runs, {now} AS now
-UNION ALL SELECT partition_key, count(*), NULL {RUNNING_LIMITED_SQL}""")
         self._undo_claim = self._text(f"""
 UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, attempt = attempt - 1,
   partition_key = '', unique_digest = {WAITING_DIGEST.format(id=syntax.id_text)} WHERE {syntax.in_ids}""")
@@ -258,10 +256,6 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
     def _text(self, sql: str) -> TextClause:
         return statement(self._syntax, sql)
 
-    @property
-    def _time(self) -> dict[str, Any]:
-        return {"now": self._clock.now()} if self._binds_time else {}
-
     def common_parameters(self, namespace: str, request: ClaimRequest) -> dict[str, Any]:
         """Return the parameters that most statements share."""
         return {
@@ -269,7 +263,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
             "queue": request.queue,
             "jobs": self._syntax.pack(sorted(request.jobs)),
             "versions": orjson.dumps(dict(request.jobs)).decode(),
-        } | self._time
+        } | self._dialect.time_parameters()
 
     def _fetch(self, connection: Connection, queries: Sequence[str], values: Mapping[str, Any]) -> list[Any]:
         """Return the rows of all queries, in one round trip."""
@@ -448,7 +442,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         self, connection: Connection, where: Mapping[str, Any], partition_keys: Collection[str], limit: int
     ) -> list[Any]:
         """Lock and return the due runs in these partitions."""
-        values = {**where, "keys": self._pack(sorted(partition_keys)), "most": limit}
+        values = {**where, "keys": self._syntax.pack(sorted(partition_keys)), "most": limit}
         return [(read_id(row[0]), *row[1:]) for row in self._fetch(connection, self._within, values)]
 
     def assign(self, connection: Connection, partition_keys: Mapping[str, str]) -> None:
@@ -471,44 +465,9 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         if without_value:  # A worker that cannot read the payload must not take a run out of its order.
             self._dialect.set_keys(connection, SET_ORDER_KEY_SQL, without_value, "order_key IS NULL")
 
-    def keys(
-        self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
-    ) -> dict[str, str | None]:
-        """Return the states of the limit keys that have a row.
-
-        If `lock` is set, the rows are locked. The value of `lock` selects whether rows
-        that another transaction has locked are waited for or skipped.
-        """
-        rows = connection.execute(self._keys[lock], {"ns": namespace, "keys": self._pack(sorted(keys))}) if keys else ()
-        return {row[0]: row[1] for row in rows}
-
-    def add_keys(self, connection: Connection, namespace: str, keys: Sequence[str], now: datetime) -> None:
-        connection.execute(self._add_keys, {"ns": namespace, "new": orjson.dumps(list(keys)).decode(), "at": now})
-
-    def save_keys(
-        self, connection: Connection, namespace: str, states: Mapping[str, str | None], now: datetime
-    ) -> None:
-        """Write the states of locked limit keys."""
-        if states:
-            encoded = orjson.dumps(sorted(states.items())).decode()
-            connection.execute(self._save_keys, {"ns": namespace, "states": encoded, "at": now})
-
-    def count_running(self, connection: Connection, namespace: str) -> tuple[Counter[str], datetime]:
-        """Return the number of running runs per limit key, and the current time."""
-        values = {"ns": namespace} | self._time
-        (_, _, moment), *rows = connection.execute(self._count_running, values)
-        running: Counter[str] = Counter()
-        for partition_key, count, _ in rows:
-            for key in parse_limit_keys(partition_key):
-                running[key] += count
-        return running, self._clock.now() if self._binds_time else self._syntax.to_datetime(moment)
-
     def undo_claim(self, connection: Connection, run_ids: Sequence[str]) -> None:
         """Undo a claim made in this transaction, leaving the runs unpartitioned."""
         connection.execute(self._undo_claim, {"ids": self._syntax.pack_ids(run_ids)})
-
-    def _pack(self, values: Sequence[str]) -> Any:
-        return self._syntax.pack(values)
 
 
 def _read_claims(rows: Iterable[Any]) -> list[Claim]:

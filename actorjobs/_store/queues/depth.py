@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -12,15 +12,10 @@ from sqlalchemy import Connection, Select, func, or_, select, update
 from actorjobs._jobs.partitions import PARKED, parse_limit_keys, parse_order_key
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
-from actorjobs._store.limits.limiter import Limiter
-from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
-from actorjobs._store.schema.columns import among, force_index, to_micros
-from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, limit_keys, queues, runs
+from actorjobs._store.limits.keys import KeyLocks, load_limiters
+from actorjobs._store.schema.columns import force_index
+from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, queues, runs
 from actorjobs._store.sql.scan_cursor import PRIORITIES
-from actorjobs._store.sql.syntax import statement
-from actorjobs._support.sequences import batched
-
-MAX_KEYS_PER_QUERY = 1000
 
 
 class DepthStore(Repository):
@@ -77,26 +72,8 @@ class DepthStore(Repository):
         """Return how many runs may start for each limited key, without locking it."""
         context = self._context
         rules = {key: rule for key in keys if (rule := context.partitions.rule(key)) is not None}
-        capacity: Counter[str] = Counter()
         if not rules:
-            return capacity
-        running: Counter[str] = Counter()
-        by_partition = statement(context.dialect.syntax, f"SELECT partition_key, count(*) {RUNNING_LIMITED_SQL}")
-        for partition_key, count in map(tuple[Any, ...], connection.execute(by_partition, {"ns": context.namespace})):
-            running.update(dict.fromkeys(parse_limit_keys(partition_key), count))
-        states = self._read_states(connection, sorted(rules))
-        now = to_micros(context.now(connection))
-        for key, rule in rules.items():
-            limiter = Limiter.load(rule, states.get(key))
-            limiter.running = running[key]
-            limiter.now = now
-            capacity[key] = limiter.available
-        return capacity
-
-    def _read_states(self, connection: Connection, keys: Sequence[str]) -> Mapping[str, str | None]:
-        query = select(limit_keys.c.name, limit_keys.c.state).where(limit_keys.c.namespace == self._context.namespace)
-        return {
-            row[0]: row[1]
-            for page in batched(keys, MAX_KEYS_PER_QUERY)
-            for row in connection.execute(query.where(among(limit_keys.c.name, page)))
-        }
+            return Counter()
+        running, now = KeyLocks(context).count_running(connection)
+        limiters = load_limiters(connection, context.namespace, rules, running, now)
+        return Counter({key: limiter.available for key, limiter in limiters.items()})

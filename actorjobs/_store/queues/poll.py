@@ -171,10 +171,7 @@ class PartitionSnapshot:
         seconds = dict.fromkeys(self.keys, 0.0)
         for key in seconds:
             if (rule := limits.rule(key)) is not None:
-                limiter = Limiter.load(rule, self.states.get(key))
-                limiter.running = self.running[key]
-                limiter.now = now
-                at = limiter.available_at
+                at = Limiter.load(rule, self.states.get(key), self.running[key], now).available_at
                 seconds[key] = math.inf if at is None else (at - now) / SECOND
         delays = {
             queue: min(

@@ -211,6 +211,10 @@ class Dialect(ABC):
         """Return the store's current time, from the database's clock if it has one."""
         return self._clock.now()
 
+    def time_parameters(self) -> dict[str, Any]:
+        """Return the parameter `now`, if statements receive the current time."""
+        return {"now": self._clock.now()} if self.binds_time else {}
+
     def now_in_sql(self) -> ColumnElement[Any]:
         """Return the store's current time as a SQL expression."""
         if self.binds_time:
