@@ -11,7 +11,7 @@ import contextvars
 import logging
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from actorjobs import _codec as codec
@@ -53,39 +53,28 @@ LARGE_PAYLOAD_LENGTH = 20_000
 """The payload length, in characters, at which redaction moves to a thread."""
 
 
+@dataclass(eq=False, repr=False)
 class Executor:
     """The executor that all pools in a process share."""
 
-    def __init__(
-        self,
-        services: Services,
-        *,
-        settle: Callable[[Settlement], asyncio.Future[RunState | None]],
-        new_context: ContextFactory,
-        isolated_runner: Runner | None,
-        on_lease_loss: str,
-        is_exclusive: Callable[[Claim], bool],
-    ) -> None:
-        """Create an executor.
+    services: Services
+    settle: Callable[[Settlement], asyncio.Future[RunState | None]]
+    """A function that records the settlement of an attempt."""
+    new_context: ContextFactory
+    isolated_runner: Runner | None
+    """The runner for jobs that set `isolation=`. Without it, they run in this process."""
+    on_lease_loss: str
+    """The default for jobs that do not set this option."""
+    is_exclusive: Callable[[Claim], bool]
+    """A check of whether other runs may be waiting for a run to stop executing.
 
-        Args:
-            services: The services of the runtime.
-            settle: Records the settlement of an attempt.
-            new_context: Builds the context that a handler receives.
-            isolated_runner: Runs the jobs that set `isolation=`. Without it, they run
-                in this process.
-            on_lease_loss: The default for jobs that do not set this option.
-            is_exclusive: Returns whether other runs may be waiting for a run to stop
-                executing. Such a run is not settled while it has a running thread.
-        """
-        self.on_lease_loss = on_lease_loss
-        self._services = services
-        self._is_exclusive = is_exclusive
-        self.settle = settle
-        self._new_context = new_context
-        self._runner: Runner = InProcessRunner(services)
-        self._isolated_runner = isolated_runner or self._runner
-        self._tracer = services.tracer if services.tracer.is_on else None
+    Such a run is not settled while it has a running thread.
+    """
+
+    def __post_init__(self) -> None:
+        self._runner: Runner = InProcessRunner(self.services)
+        self._isolated_runner = self.isolated_runner or self._runner
+        self._tracer = self.services.tracer if self.services.tracer.is_on else None
         self.variables = contextvars.copy_context()
         self._is_draining = False
         self._unstarted: dict[str, tuple[Claim, asyncio.Event, asyncio.Event]] = {}
@@ -128,7 +117,7 @@ class Executor:
 
     async def begin(self, claim: Claim, slot: Slot, kind: type[AttemptT]) -> AttemptT:
         """Create an attempt and start its span."""
-        clock = self._services.clock
+        clock = self.services.clock
         claimed_at = clock.monotonic()
         span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
         return kind(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
@@ -154,18 +143,18 @@ class Executor:
         """
         claim = attempt.claim
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
-        definition = self._services.registry.jobs[claim.job]
+        definition = self.services.registry.jobs[claim.job]
         runner = self.select_runner(definition, attempt.slot)
         if runner.is_isolated:  # The child process validates the arguments, but has no store.
             await self._fit_arguments(attempt, definition)
         attempt.configure(definition, isolated=runner.is_isolated, on_lease_loss=self.on_lease_loss)
-        attempt.threads.is_exclusive = self._is_exclusive(claim)
-        attempt.ctx = await self._new_context(attempt, definition)
+        attempt.threads.is_exclusive = self.is_exclusive(claim)
+        attempt.ctx = await self.new_context(attempt, definition)
         return definition, runner
 
     async def _fit_arguments(self, attempt: RunningAttempt, definition: Definition) -> None:
         claim = attempt.claim
-        payload, constructor_args = await self._services.store.jobs.fit_arguments(
+        payload, constructor_args = await self.services.store.jobs.fit_arguments(
             definition, claim.version, claim.payload, claim.constructor_args
         )
         attempt.claim = replace(claim, payload=payload, constructor_args=constructor_args)
@@ -179,7 +168,7 @@ class Executor:
         self.running[run_id] = attempt
         if self._is_draining:
             attempt.notify(Signal.DRAIN)
-        self._services.events.started(attempt.claim)
+        self.services.events.started(attempt.claim)
 
     async def classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
         """Turn the error that the handler raised into the result of the attempt."""
@@ -195,10 +184,10 @@ class Executor:
             backoff_override=lambda failures, error: definition.backoff_override(
                 failures, error, claim.constructor_args
             ),
-            random=self._services.random.random,
+            random=self.services.random.random,
             failures=attempt.ctx.failures,
             elapsed=(attempt.now() - internals.failing_since(attempt.retrying_since)).total_seconds(),
-            may_restart_actor=is_restart and await restart_actors(self._services.store, attempt),
+            may_restart_actor=is_restart and await restart_actors(self.services.store, attempt),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
@@ -210,7 +199,7 @@ class Executor:
             names: frozenset[str] = frozenset()
             contents: list[Any] = []
             with suppress(UnknownJob, PayloadInvalid):  # The attempt itself reports these errors.
-                names = self._services.registry.jobs[claim.job].hidden_fields
+                names = self.services.registry.jobs[claim.job].hidden_fields
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
             return Redactor(names, *contents, secrets=attempt.other_secrets).recorded_error(error)
 
@@ -218,7 +207,7 @@ class Executor:
 
     async def _start_span(self, tracer: Tracer, claim: Claim, slot: Slot) -> AttemptSpan | None:
         try:
-            previous = await previous_attempt(self._services.store, claim)
+            previous = await previous_attempt(self.services.store, claim)
             return tracer.attempt(claim, actor=slot.name, previous=previous)
         except Exception:  # The row is corrupt, which will also fail the attempt itself.
             logger.exception("Failed to start a span for run %s (%s)", claim.run_id, claim.job)
@@ -235,7 +224,7 @@ class Executor:
             self.running[run_id].request_cancel(force=force)
         elif run_id in self._unstarted:
             claim, canceled, wakeup = self._unstarted[run_id]
-            if force or not self._services.registry.jobs[claim.job].is_durable:  # A durable run must compensate.
+            if force or not self.services.registry.jobs[claim.job].is_durable:  # A durable run must compensate.
                 canceled.set()
                 wakeup.set()
 
@@ -290,23 +279,16 @@ async def previous_attempt(store: Store, claim: Claim) -> Attempt | None:
 
 
 async def restart_actors(store: Store, attempt: RunningAttempt) -> bool:
-    """Handle `RestartActor`, and return whether the attempt is exempt from counting as a failure."""
+    """Handle `RestartActor`, and return whether the attempt is exempt from counting as a failure.
+
+    It is exempt unless the last attempt that started also ended with `RestartActor`.
+    """
     attempt.slot.restarts_pool = True
     attempt.slot.needs_restart = True
-    return not await has_restarted_actor(store, attempt.claim)
-
-
-async def has_restarted_actor(store: Store, claim: Claim) -> bool:
-    """Return whether the last attempt that started ended with `RestartActor`.
-
-    Return `False` if the store is unavailable.
-    """
-    earlier = await _load_earlier_attempts(store, claim)
-    started = (
-        attempt for attempt in earlier if attempt.outcome is not Outcome.INTERRUPTED or attempt.error is not None
-    )
+    earlier = await _load_earlier_attempts(store, attempt.claim)
+    started = (other for other in earlier if other.outcome is not Outcome.INTERRUPTED or other.error is not None)
     last = next(started, None)
-    return last is not None and last.outcome is Outcome.INTERRUPTED
+    return last is None or last.outcome is not Outcome.INTERRUPTED
 
 
 async def _load_earlier_attempts(store: Store, claim: Claim) -> Sequence[Attempt]:

@@ -1,6 +1,6 @@
 """The extension points through which features attach to the engine.
 
-The protocols are listed in the order in which a run reaches them. Another
+They are listed in the order in which a run reaches them. Another
 extension point, `Subscriber` in `events.py`, observes changes after they are committed.
 `_runtime/session.py` and `_worker/factory.py` wire up the implementations.
 """
@@ -8,7 +8,7 @@ extension point, `Subscriber` in `events.py`, observes changes after they are co
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
@@ -20,12 +20,8 @@ if TYPE_CHECKING:
     from actorjobs._engine.outcome import CallResult
 
 
-class Authorizer(Protocol):
-    """A check of whether an envelope may be dispatched."""
-
-    async def __call__(self, envelope: Envelope, /) -> None:
-        """Raise `PolicyDenied` to reject the envelope."""
-        ...
+Authorizer: TypeAlias = Callable[[Envelope], Awaitable[None]]
+"""A check that raises `PolicyDenied` unless an envelope may be dispatched."""
 
 
 class ClaimStrategy(Protocol):
@@ -45,18 +41,12 @@ class ClaimStrategy(Protocol):
         ...
 
 
-class Performer(Protocol):
-    """A replacement for `Executor.perform` that also performs a claim's followers."""
-
-    async def __call__(self, claim: Claim, slot: Slot, /) -> Sequence[Settlement]:
-        """Return the settlement of the claim and of each follower."""
-        ...
+Performer: TypeAlias = Callable[[Claim, "Slot"], Awaitable[Sequence[Settlement]]]
+"""A replacement for `Executor.perform` that also performs a claim's followers."""
 
 
-class ContextFactory(Protocol):
-    """A factory for the `JobContext` through which a handler uses features."""
-
-    async def __call__(self, attempt: RunningAttempt, definition: Definition, /) -> JobContext[Any]: ...
+ContextFactory: TypeAlias = Callable[["RunningAttempt", Definition], Awaitable[JobContext[Any]]]
+"""A factory for the `JobContext` through which a handler uses features."""
 
 
 class Runner(Protocol):

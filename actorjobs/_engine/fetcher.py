@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from actorjobs._engine.extensions import ClaimStrategy
@@ -99,6 +100,7 @@ class Load:
             await self.changed.wait()
 
 
+@dataclass(eq=False, repr=False)
 class Fetcher:
     """The task that claims runs for a pool's free slots.
 
@@ -106,42 +108,28 @@ class Fetcher:
     notification.
     """
 
-    def __init__(
-        self,
-        services: Services,
-        *,
-        queue: str,
-        jobs: Mapping[str, int],
-        load: Load,
-        start_runs: Callable[[Sequence[Claim]], None],
-        strategy: ClaimStrategy,
-        claim_due: ClaimDue,
-        candidates: PoisonCandidates,
-        owner: Callable[[], str | None],
-    ) -> None:
-        """Create a fetcher.
+    services: Services
+    queue: str
+    jobs: Mapping[str, int]
+    """The latest version of each registered job."""
+    load: Load
+    start_runs: Callable[[Sequence[Claim]], None]
+    strategy: ClaimStrategy
+    claim_due: ClaimDue
+    candidates: PoisonCandidates
+    owner: Callable[[], str | None]
+    """A function that returns `None` while this worker has no valid lease."""
 
-        `jobs` maps each registered job to its latest version. `owner()` returns `None`
-        while this worker has no valid lease.
-        """
-        self._services = services
-        self._strategy = strategy
-        self._queue = queue
-        self._jobs = jobs
-        self._load = load
-        self._start_runs = start_runs
-        self._claim_due = claim_due
-        self._candidates = candidates
-        self._owner = owner
+    def __post_init__(self) -> None:
         self._may_have_orphans = False
         self._check_candidates_at = math.inf
         self.is_deferred = False
         """Whether the last claim left due runs that it will take within a minute."""
-        self._background = Background(name=f"fetcher for {queue}", work=self._fetch)
+        self.task = Background(name=f"fetcher for {self.queue}", work=self._fetch)
         self._log = ErrorLog(
             logger,
-            failed=f"Queue {queue}: cannot claim runs",
-            recovered=f"Queue {queue}: claiming runs again",
+            failed=f"Queue {self.queue}: cannot claim runs",
+            recovered=f"Queue {self.queue}: claiming runs again",
         )
 
     @property
@@ -149,55 +137,48 @@ class Fetcher:
         """The reason that claims are currently failing, or `None`."""
         return None if self._log.last_error is None else f"Cannot claim runs: {self._log.last_error}"
 
-    @property
-    def is_running(self) -> bool:
-        return self._background.is_running
-
-    def start(self) -> None:
-        self._background.start()
-
     async def stop(self) -> None:
         """Stop claiming. Runs from a claim that is in flight still go to the pool."""
-        self._load.is_stopping = True
-        self._candidates.changed.set()
-        self._background.retire()
-        await self._background.wait_stopped()
+        self.load.is_stopping = True
+        self.candidates.changed.set()
+        self.task.retire()
+        await self.task.wait_stopped()
 
     async def _fetch(self) -> None:
-        notifier = self._services.notifier
+        notifier = self.services.notifier
         while True:
             self.is_deferred = False
-            slots = await self._background.idle(self._load.free_slots)
-            owner = self._owner()
+            slots = await self.task.idle(self.load.free_slots)
+            owner = self.owner()
             result = None if owner is None else await self._claim(owner, slots)
             if result is None:
                 delay = NO_LEASE_RETRY_DELAY if owner is None else CLAIM_RETRY_DELAY
-                await self._background.idle(partial(notifier.wait, self._queue, delay, is_drained=False))
+                await self.task.idle(partial(notifier.wait, self.queue, delay, is_drained=False))
                 continue
             self.is_deferred = result.is_deferred
-            self._start_runs(result.claims)
+            self.start_runs(result.claims)
             if len(result.claims) < slots:
                 is_drained = result.next_due is None or result.next_due > 0
-                wait = partial(notifier.wait, self._queue, result.next_due, is_drained=is_drained)
-                await self._background.idle(wait)
+                wait = partial(notifier.wait, self.queue, result.next_due, is_drained=is_drained)
+                await self.task.idle(wait)
 
     async def _claim(self, owner: str, slots: int) -> ClaimResult | None:
         """Claim up to `slots` runs, or return `None` if the claim fails."""
-        include_next_due = not self._services.notifier.has_recent_poll(self._queue)
-        request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, include_next_due=include_next_due)
-        self._load.is_claiming = True
+        include_next_due = not self.services.notifier.has_recent_poll(self.queue)
+        request = ClaimRequest(queue=self.queue, jobs=self.jobs, limit=slots, include_next_due=include_next_due)
+        self.load.is_claiming = True
         try:
             if self._may_have_orphans:
                 await self._release_orphans(owner)
-            result = await self._strategy.claim(request, partial(self._send, owner))
+            result = await self.strategy.claim(request, partial(self._send, owner))
         except Exception as error:  # The pool must keep trying after any error.
             self._may_have_orphans = True
             self._log.record(error)
             return None
         finally:
-            self._load.is_claiming = False
-            self._candidates.changed.set()
-        self._load.has_expensive_claims = self._strategy.is_expensive
+            self.load.is_claiming = False
+            self.candidates.changed.set()
+        self.load.has_expensive_claims = self.strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()
         return result
@@ -207,29 +188,29 @@ class Fetcher:
 
         Only this fetcher claims from its queue, so no other claim can be in flight.
         """
-        attempts = self._services.store.attempts
-        claimed = dict(self._load.claimed)
+        attempts = self.services.store.attempts
+        claimed = dict(self.load.claimed)
         orphans = [
             claim
             for claim in await attempts.running(owner)
-            if claim.queue == self._queue and claimed.get(claim.run_id) != claim.attempt
+            if claim.queue == self.queue and claimed.get(claim.run_id) != claim.attempt
         ]
         if orphans:
             await attempts.settle([release_claim(claim) for claim in orphans], skip_locked=True)
         self._may_have_orphans = False
 
     async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:
-        now = self._services.clock.monotonic()
+        now = self.services.clock.monotonic()
         # Only an empty claim reports candidates, so a lasting backlog would starve them.
         if now >= self._check_candidates_at:
             self._check_candidates_at = math.inf
-            if (candidate := await self._candidates.claim(request, owner)) is not None:
+            if (candidate := await self.candidates.claim(request, owner)) is not None:
                 self._check_candidates_at = now
                 return candidate
-        result = await self._claim_due((request, owner))
+        result = await self.claim_due((request, owner))
         if result.claims:
             self._check_candidates_at = min(self._check_candidates_at, now + CANDIDATE_CHECK_INTERVAL)
             return result
-        if request.partitioned == self._strategy.is_expensive:  # Not just a check for limited runs.
+        if request.partitioned == self.strategy.is_expensive:  # Not just a check for limited runs.
             self._check_candidates_at = math.inf
-        return (await self._candidates.claim(request, owner) if result.has_poison_candidates else None) or result
+        return (await self.candidates.claim(request, owner) if result.has_poison_candidates else None) or result

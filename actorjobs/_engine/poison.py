@@ -11,8 +11,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from typing import Protocol
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
@@ -22,6 +22,9 @@ from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
 
+if TYPE_CHECKING:
+    from actorjobs._engine.fetcher import Load
+
 logger = logging.getLogger("actorjobs.worker")
 
 ISOLATION_SECONDS = 30.0
@@ -30,44 +33,24 @@ TURN_SECONDS = 0.25
 """The pause between two candidates, in which every pool can claim ordinary runs."""
 
 
-class PoolLoad(Protocol):
-    """The part of a pool's `Load` that isolation reads and controls."""
-
-    is_claiming: bool
-    is_held: bool
-    changed: asyncio.Event
-
-    @property
-    def in_flight(self) -> int: ...
-
-
+@dataclass(kw_only=True, eq=False, repr=False)
 class PoisonCandidates:
     """A guard, shared by all pools of a process, that admits one candidate at a time."""
 
-    def __init__(
-        self,
-        *,
-        clock: Clock,
-        claim_due: ClaimDue,
-        wake: Callable[[], None],
-        durations: Callable[[], Sequence[float]],
-        previous: Callable[[Claim], Awaitable[Attempt | None]],
-    ) -> None:
-        """Create the guard.
+    clock: Clock
+    claim_due: ClaimDue
+    wake: Callable[[], None]
+    """A function that makes all pools check for work."""
+    durations: Callable[[], Sequence[float]]
+    """A function that returns the seconds for which each handler has been running."""
+    previous: Callable[[Claim], Awaitable[Attempt | None]]
+    """A function that returns the attempt before the claimed one."""
 
-        `wake()` must make all pools check for work. `durations()` returns the seconds
-        for which each handler in the process has been running. `previous(claim)` returns
-        the attempt before the claimed one.
-        """
-        self._clock = clock
-        self._claim_due = claim_due
-        self._wake = wake
-        self._durations = durations
-        self._previous = previous
+    def __post_init__(self) -> None:
         self._candidate: str | None = None
         self._lock = asyncio.Lock()
         self._timer: Timer | None = None
-        self.loads: list[PoolLoad] = []
+        self.loads: list[Load] = []
         self.changed = asyncio.Event()
         """The event to set after any change that may end a candidate's wait."""
 
@@ -79,16 +62,16 @@ class PoisonCandidates:
         async with self._lock:
             if self._candidate is not None:
                 return None
-            result = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
+            result = await self.claim_due((replace(request, limit=1, poison_candidates=True), owner))
             if not result.claims:
                 return None
-            previous = await self._previous(result.claims[0])
+            previous = await self.previous(result.claims[0])
             if previous is None or previous.outcome in (Outcome.LOST, Outcome.INTERRUPTED):
                 self._candidate = result.claims[0].run_id
                 logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", self._candidate)
                 self._hold_claims(True)
             else:  # It has since snoozed or failed without a crash, so more such runs may start alongside it.
-                self._wake()
+                self.wake()
             return result
 
     async def isolate(self, claim: Claim, is_valid: Callable[[], bool]) -> None:
@@ -99,16 +82,16 @@ class PoisonCandidates:
         """
         if claim.run_id != self._candidate:
             return
-        started_at = self._clock.monotonic()
+        started_at = self.clock.monotonic()
         while is_valid() and not self._is_alone:
-            remaining = ISOLATION_SECONDS - max([self._clock.monotonic() - started_at, *self._durations()])
+            remaining = ISOLATION_SECONDS - max([self.clock.monotonic() - started_at, *self.durations()])
             if remaining < 0.001:  # A rounding error must not start another timer.
                 break
             self.changed.clear()
-            timer = self._clock.call_later(remaining, self.changed.set)
+            timer = self.clock.call_later(remaining, self.changed.set)
             await self.changed.wait()
             timer.cancel()
-        self._timer = self._clock.call_later(ISOLATION_SECONDS, self.resume_claims)
+        self._timer = self.clock.call_later(ISOLATION_SECONDS, self.resume_claims)
 
     def resume_claims(self) -> None:
         """Let other runs start, even though the candidate has not finished."""
@@ -122,11 +105,11 @@ class PoisonCandidates:
         self.changed.set()
         if self._candidate == claim.run_id:
             self.resume_claims()
-            self._clock.call_later(TURN_SECONDS, self._admit_next)
+            self.clock.call_later(TURN_SECONDS, self._admit_next)
 
     def _admit_next(self) -> None:
         self._candidate = None
-        self._wake()
+        self.wake()
 
     @property
     def _is_alone(self) -> bool:

@@ -90,89 +90,59 @@ class PoolStatistics:
     """The reason that the pool cannot perform runs, or `None`."""
 
 
+@dataclass(kw_only=True, eq=False, repr=False)
 class PoolActor:
     """A task that takes runs from `claims` and performs them one at a time.
 
     It keeps the application's `Actor` instance alive between runs.
     """
 
-    def __init__(
-        self,
-        *,
-        name: str,
-        index: int,
-        claims: asyncio.Queue[Claim],
-        perform: Perform,
-        release: Callable[[Claim], None],
-        load: Load,
-        make: ActorFactory | None,
-        isolated: bool,
-        predecessors: Sequence[PoolActor],
-        start_error: ErrorLog,
-        clock: Clock,
-    ) -> None:
-        """Create a pool actor.
+    name: str
+    index: int
+    claims: asyncio.Queue[Claim]
+    perform: Perform
+    release: Callable[[Claim], None]
+    """A callback for any claim that this actor cannot perform."""
+    load: Load
+    make: ActorFactory | None
+    isolated: bool
+    predecessors: list[PoolActor]
+    """The earlier actors with this index, which must stop before this one starts."""
+    start_error: ErrorLog
+    """The log that all actors in a pool share."""
+    clock: Clock
 
-        `release` is called with any claim that this actor cannot perform. `start_error`
-        is shared by all actors in a pool. The application's actor starts only after the
-        `predecessors`, which have the same index, have stopped.
-        """
-        self.name = name
-        self.index = index
-        self._claims = claims
-        self._perform = perform
-        self._release = release
-        self._load = load
-        self._make = make
-        self._is_isolated = isolated
-        self._predecessors = list(predecessors)
-        self._start_error = start_error
-        self._clock = clock
-        self._background = Background(name=name, work=self._work)
+    def __post_init__(self) -> None:
+        self.task = Background(name=self.name, work=self._work)
         self._is_stopping_actor = False
         self.is_starting = False
         self.failed_starts = 0
         """The number of consecutive failed starts of the application's actor."""
 
-    @property
-    def is_running(self) -> bool:
-        return self._background.is_running
-
-    def start(self) -> None:
-        self._background.start()
-
-    def retire(self) -> None:
-        """Stop after the current run, without waiting for it."""
-        self._background.retire()
-
     def cancel(self) -> None:
         """Cancel the current run and stop, without waiting."""
         if self._is_stopping_actor:
-            self._background.retire()  # Do not interrupt the application's `on_stop`.
+            self.task.retire()  # Do not interrupt the application's `on_stop`.
         else:
-            self._background.cancel()
-
-    async def wait_stopped(self) -> None:
-        """Wait until the actor has stopped."""
-        await self._background.wait_stopped()
+            self.task.cancel()
 
     async def _work(self) -> None:
         while True:
             # `retire` may interrupt a start, because a connection can be slow to open.
-            actor = None if self._make is None else await self._background.idle(partial(self._start_actor, self._make))
-            slot = Slot(self.name, actor, self._is_isolated)
-            self._load.ready += 1
-            self._load.changed.set()
+            actor = None if self.make is None else await self.task.idle(partial(self._start_actor, self.make))
+            slot = Slot(self.name, actor, self.isolated)
+            self.load.ready += 1
+            self.load.changed.set()
             try:
                 while not slot.needs_restart:
-                    idle_since = self._clock.monotonic()
-                    claim = await self._background.idle(self._claims.get)
-                    was_idle = self._clock.monotonic() - idle_since >= IDLE_SECONDS
+                    idle_since = self.clock.monotonic()
+                    claim = await self.task.idle(self.claims.get)
+                    was_idle = self.clock.monotonic() - idle_since >= IDLE_SECONDS
                     if actor is not None and was_idle and not await self._is_alive(actor, claim):
                         break
-                    await self._perform(claim, slot)
+                    await self.perform(claim, slot)
             finally:
-                self._load.ready -= 1
+                self.load.ready -= 1
                 if actor is not None:
                     await self._stop_actor(actor)
 
@@ -188,15 +158,15 @@ class PoolActor:
             logger.debug("Actor %s: %s.is_alive() failed", self.name, type(actor).__name__, exc_info=True)
         finally:
             if not is_alive:
-                self._release(claim)
+                self.release(claim)
         return is_alive
 
     async def _start_actor(self, make: ActorFactory) -> Actor:
         """Create and start the application's actor, retrying until it starts."""
         self.is_starting = True
-        while self._predecessors:
-            await self._predecessors[-1].wait_stopped()
-            self._predecessors.pop()
+        while self.predecessors:
+            await self.predecessors[-1].task.wait_stopped()
+            self.predecessors.pop()
         while True:
             try:
                 actor = await guard_cancellation(_start_with_timeout(make()))
@@ -204,13 +174,13 @@ class PoolActor:
                 raise
             except BaseException as error:  # A call to `exit()` in application code must not stop the worker.
                 self.failed_starts += 1
-                self._start_error.record(error)
+                self.start_error.record(error)
             else:
                 self.failed_starts = 0
                 self.is_starting = False
-                self._start_error.clear()
+                self.start_error.clear()
                 return actor
-            await self._clock.sleep(START_BACKOFF.after(self.failed_starts, random.random))
+            await self.clock.sleep(START_BACKOFF.after(self.failed_starts, random.random))
 
     async def _stop_actor(self, actor: Actor) -> None:
         self._is_stopping_actor = True
@@ -224,62 +194,51 @@ class PoolActor:
             self._is_stopping_actor = False
 
 
+@dataclass(eq=False, repr=False)
 class Pool:
     """The actors of one queue and their fetcher."""
 
-    def __init__(
-        self,
-        services: Services,
-        *,
-        name: str,
-        options: Queue,
-        jobs: Mapping[str, int],
-        executor: Executor,
-        performers: Mapping[str, Performer],
-        new_actor: ActorFactory | None,
-        app: Any,
-        strategy: ClaimStrategy,
-        claim_due: ClaimDue,
-        candidates: PoisonCandidates,
-        owner: Callable[[], str | None],
-    ) -> None:
-        """Create the pool for the queue called `name`. `performers` is keyed by job name."""
-        self.queue = name
-        self._app = app
-        self._strategy = strategy
-        self.load = Load(options.concurrency)
-        self._default_concurrency = options.concurrency
-        self._executor = executor
-        self._clock = services.clock
-        self._store = services.store
-        self._notifier = services.notifier
-        self._performers = performers
-        self._make_actor = new_actor
-        self._is_isolated = options.isolation is not None
-        self._candidates = candidates
-        self._owner = owner
-        candidates.loads.append(self.load)
+    services: Services
+    queue: str
+    options: Queue
+    jobs: Mapping[str, int]
+    executor: Executor
+    performers: Mapping[str, Performer]
+    """The replacements for `Executor.perform`, by job name."""
+    make_actor: ActorFactory | None
+    app: Any
+    strategy: ClaimStrategy
+    claim_due: ClaimDue
+    candidates: PoisonCandidates
+    owner: Callable[[], str | None]
+
+    def __post_init__(self) -> None:
+        self.load = Load(self.options.concurrency)
+        self._clock = self.services.clock
+        self.candidates.loads.append(self.load)
         self.fetcher = Fetcher(
-            services,
-            queue=name,
-            jobs=jobs,
+            self.services,
+            queue=self.queue,
+            jobs=self.jobs,
             load=self.load,
             start_runs=self._start_runs,
-            strategy=strategy,
-            claim_due=claim_due,
-            candidates=candidates,
-            owner=owner,
+            strategy=self.strategy,
+            claim_due=self.claim_due,
+            candidates=self.candidates,
+            owner=self.owner,
         )
         self._claims: asyncio.Queue[Claim] = asyncio.Queue()
         self._mailbox_timer: Timer | None = None
         self._runs_taken = 0
         """The total number of runs that actors have taken."""
         self._start_error = ErrorLog(
-            logger, failed=f"Queue {name}: an actor failed to start", recovered=f"Queue {name}: an actor has started"
+            logger,
+            failed=f"Queue {self.queue}: an actor failed to start",
+            recovered=f"Queue {self.queue}: an actor has started",
         )
         self._numbers = itertools.count(1)
         self._retired: list[PoolActor] = []
-        self._actors = [self._new_actor(index) for index in range(options.concurrency)]
+        self._actors = [self._new_actor(index) for index in range(self.options.concurrency)]
 
     def _new_actor(self, index: int) -> PoolActor:
         # The actor for a lent slot must not wait, because its predecessor may be the lender.
@@ -291,8 +250,8 @@ class Pool:
             perform=self._perform,
             release=self._requeue,
             load=self.load,
-            make=None if self._make_actor is None else partial(self._create_app_actor, self._make_actor, index),
-            isolated=self._is_isolated,
+            make=None if self.make_actor is None else partial(self._create_app_actor, self.make_actor, index),
+            isolated=self.options.isolation is not None,
             predecessors=[actor for actor in self._retired if actor.index == index and is_regular],
             start_error=self._start_error,
             clock=self._clock,
@@ -301,7 +260,7 @@ class Pool:
     def _create_app_actor(self, make: ActorFactory, index: int) -> Actor:
         actor = make()
         actor.index = index
-        actor.app = self._app
+        actor.app = self.app
         return actor
 
     @property
@@ -315,7 +274,7 @@ class Pool:
     def is_starting(self) -> bool:
         """Whether the application's actors are still starting for the first time."""
         has_tried = self.load.ready > 0 or self._start_error.last_error is not None
-        return self._make_actor is not None and self.fetcher.is_running and not has_tried
+        return self.make_actor is not None and self.fetcher.task.is_running and not has_tried
 
     @property
     def is_failing(self) -> bool:
@@ -341,8 +300,8 @@ class Pool:
 
     def start(self) -> None:
         for actor in self._actors:
-            actor.start()
-        self.fetcher.start()
+            actor.task.start()
+        self.fetcher.task.start()
 
     async def stop(self) -> None:
         """Cancel running handlers, and wait until every actor has stopped.
@@ -356,7 +315,7 @@ class Pool:
             for actor in actors:
                 actor.cancel()
             for actor in actors:
-                await actor.wait_stopped()
+                await actor.task.wait_stopped()
             self.release_unstarted()
 
     async def wait_until_idle(self) -> None:
@@ -388,10 +347,10 @@ class Pool:
         started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
-            if self._owner() != claim.owner:  # The process may have been paused since the claim.
+            if self.owner() != claim.owner:  # The process may have been paused since the claim.
                 self._release(claim)
                 return
-            if (stale := self._executor.find_stale_thread(claim)) is not None:
+            if (stale := self.executor.find_stale_thread(claim)) is not None:
                 # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
                 stale.cancel(CancelReason.LOST)
                 with slot.loan:
@@ -404,8 +363,8 @@ class Pool:
                     self._release(claim)
                     return
                 claim = started
-            performer = self._performers.get(claim.job)
-            settlements = await performer(claim, slot) if performer else (await self._executor.perform(claim, slot),)
+            performer = self.performers.get(claim.job)
+            settlements = await performer(claim, slot) if performer else (await self.executor.perform(claim, slot),)
         except BaseException:
             self.load.busy -= 1
             for run in (claim, *claim.followers):
@@ -417,7 +376,7 @@ class Pool:
                 self._lend(-1)
             slot.loan.is_finished = True
         self.load.average_seconds += 0.1 * (self._clock.monotonic() - started_at - self.load.average_seconds)
-        if slot.restarts_pool and self.fetcher.is_running:
+        if slot.restarts_pool and self.fetcher.task.is_running:
             self._replace_other_actors(slot.name)
         self._settle(settlements)
 
@@ -425,12 +384,12 @@ class Pool:
         """Record the start of a run that has lost a worker, or return `None` to release it."""
 
         def is_valid() -> bool:
-            return self._owner() == claim.owner and not (canceled.is_set() or self.load.is_stopping)
+            return self.owner() == claim.owner and not (canceled.is_set() or self.load.is_stopping)
 
         taken_at = self._clock.monotonic()
-        with self._executor.watch_cancellation(claim, self._candidates.changed) as canceled, suppress(StoreUnavailable):
-            await self._candidates.isolate(claim, is_valid)
-            if is_valid() and await self._store.attempts.record_start(claim) and is_valid():
+        with self.executor.watch_cancellation(claim, self.candidates.changed) as canceled, suppress(StoreUnavailable):
+            await self.candidates.isolate(claim, is_valid)
+            if is_valid() and await self.services.store.attempts.record_start(claim) and is_valid():
                 # The attempt's deadline and clock count from `claimed_at`.
                 waited = timedelta(seconds=self._clock.monotonic() - taken_at)
                 return replace(claim, claimed_at=claim.claimed_at + waited)
@@ -449,7 +408,7 @@ class Pool:
             self._retire(others)
             for actor in others:
                 self._actors[actor.index] = self._new_actor(actor.index)
-                self._actors[actor.index].start()
+                self._actors[actor.index].task.start()
 
     def _settle(self, settlements: Sequence[Settlement]) -> None:
         """Submit a call's settlements without making the actor wait for the commit."""
@@ -458,24 +417,24 @@ class Pool:
         for settlement in settlements:
             self.load.settling += 1
             self.load.failed += settlement.error is not None
-            self._executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
+            self.executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
 
     def _settled(self, claim: Claim, settled: asyncio.Future[RunState | None] | None = None) -> None:
         """Clean up after a settlement was recorded or has failed for good."""
-        attempt = self._executor.running.get(claim.run_id)
+        attempt = self.executor.running.get(claim.run_id)
         if attempt is not None and attempt.claim is claim:
-            del self._executor.running[claim.run_id]
+            del self.executor.running[claim.run_id]
             attempt.break_cycles()
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
             logger.warning("Failed to record the outcome of run %s. The run will be rescued.", claim.run_id)
         if self.load.claimed.get(claim.run_id) == claim.attempt:
             del self.load.claimed[claim.run_id]
-        self._candidates.ended(claim)
-        self._strategy.settled(claim)
+        self.candidates.ended(claim)
+        self.strategy.settled(claim)
         self.load.settling -= 1
         self.load.settled += 1
         self.load.changed.set()
-        self._notifier.attempt_ended(self.queue)
+        self.services.notifier.attempt_ended(self.queue)
 
     def _schedule_mailbox_check(self) -> None:
         check = partial(self._check_mailbox, self._runs_taken)
@@ -503,16 +462,16 @@ class Pool:
     def apply_settings(self, settings: QueueInfo | None) -> None:
         """Apply the operator's settings for the queue, falling back to the defaults."""
         self.load.is_paused = settings is not None and settings.is_paused
-        if self.fetcher.is_running:
+        if self.fetcher.task.is_running:
             scaled = None if settings is None else settings.concurrency
-            self._scale(self._default_concurrency if scaled is None else scaled)
+            self._scale(self.options.concurrency if scaled is None else scaled)
         self.load.changed.set()
 
     def _lend(self, slots: int) -> None:
         self.load.lent += slots
         if self.load.is_held:  # The handler is waiting for a run that this process may have to perform.
-            self._candidates.resume_claims()
-        if self.fetcher.is_running:
+            self.candidates.resume_claims()
+        if self.fetcher.task.is_running:
             self._scale(self.load.concurrency)
 
     def _scale(self, concurrency: int) -> None:
@@ -524,15 +483,15 @@ class Pool:
         target = concurrency + self.load.lent
         while len(self._actors) < target:
             self._actors.append(self._new_actor(len(self._actors)))
-            self._actors[-1].start()
+            self._actors[-1].task.start()
         surplus = self._actors[target:]
         self._actors = self._actors[:target]
         self._retire(surplus)
 
     def _retire(self, actors: Sequence[PoolActor]) -> None:
         for actor in actors:
-            actor.retire()
-        self._retired = [actor for actor in (*self._retired, *actors) if actor.is_running]
+            actor.task.retire()
+        self._retired = [actor for actor in (*self._retired, *actors) if actor.task.is_running]
 
 
 async def _start_with_timeout(actor: Actor) -> Actor:

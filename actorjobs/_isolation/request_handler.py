@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextvars import copy_context
 from typing import Any
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.executor import restart_actors
 from actorjobs._engine.outcome import CallResult
+from actorjobs._engine.services import Services
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message, to_json
 from actorjobs._jobs.context import ContextInternals
@@ -20,7 +22,6 @@ from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Envelope, RunState
 from actorjobs._model.streams import Source
 from actorjobs.errors import ProcessDied
-from actorjobs.telemetry._tracing.tracer import Tracer
 
 
 class RequestHandler:
@@ -31,23 +32,14 @@ class RequestHandler:
     tenant.
     """
 
-    def __init__(
-        self,
-        attempt: RunningAttempt,
-        dispatcher: BatchDispatcher,
-        restart_actors: Callable[[RunningAttempt], Awaitable[bool]],
-        tracer: Tracer | None = None,
-    ) -> None:
+    def __init__(self, attempt: RunningAttempt, dispatcher: BatchDispatcher, services: Services) -> None:
+        self.attempt = attempt
         self.variables = copy_context()
-        self.on_start = attempt.child_started
-        self.now = attempt.now
-        self.members = [RequestHandler(member, dispatcher, restart_actors, tracer) for member in attempt.members]
-        self._attempt = attempt
-        self._restart_actors = restart_actors
+        self.members = [RequestHandler(member, dispatcher, services) for member in attempt.members]
         self._ctx = ctx = attempt.ctx
         self._backend = ContextInternals(ctx).backend
         self._dispatcher = dispatcher
-        self._tracer = tracer
+        self._services = services
         self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
 
     def route(self, message: Message) -> RequestHandler:
@@ -85,10 +77,10 @@ class RequestHandler:
             case "journal" if self._journal is not None:
                 return await self._journal.handle(request)
             case "restart_actors":
-                return await self._restart_actors(self._attempt)
+                return await restart_actors(self._services.store, self.attempt)
             case "accept":
-                if self._tracer is not None and request["trace"] is not None:
-                    self._tracer.attach_context(request["trace"])
+                if request["trace"] is not None:
+                    self._services.tracer.attach_context(request["trace"])
                 envelopes = [Envelope.model_validate(data) for data in request["envelopes"]]
                 batch = self._ctx.batch
                 if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):

@@ -54,28 +54,21 @@ logger = logging.getLogger("actorjobs.worker")
 WITHHELD = "The log was discarded, because it may contain secrets from a result that could not be stored."
 
 
+@dataclass(eq=False, repr=False)
 class ContextBuilder:
     """The engine's `ContextFactory`, which adds batches, journals, checkpoints, and logs."""
 
-    def __init__(
-        self,
-        services: Services,
-        *,
-        app: Any,
-        dispatcher: BatchDispatcher,
-        save_update: Callable[[ProgressUpdate], Awaitable[bool]],
-        journal_writer: JournalWriter,
-        keep_logs: KeepLogs | None,
-    ) -> None:
-        self._services = services
-        self._app = app
-        self._dispatcher = dispatcher
-        self._save_update = save_update
-        self._journal_writer = journal_writer
-        self._keep_logs = keep_logs
+    services: Services
+    app: Any
+    dispatcher: BatchDispatcher
+    save_update: Callable[[ProgressUpdate], Awaitable[bool]]
+    journal_writer: JournalWriter
+    keep_logs: KeepLogs | None
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         track_sessions()
-        if keep_logs is not None and keep_logs.all_loggers:
+        if self.keep_logs is not None and self.keep_logs.all_loggers:
             install_capture()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
@@ -83,29 +76,29 @@ class ContextBuilder:
         if (claim.attempt > 1 or claim.replay_of) and not definition.is_durable:
             await self._check_no_journal(claim)
         backend = StoreBackend(
-            services=self._services,
+            services=self.services,
             attempt=attempt,
             definition=definition,
             loop=self._loop,
-            save_update=self._save_update,
-            journal_writer=self._journal_writer,
+            save_update=self.save_update,
+            journal_writer=self.journal_writer,
         )
         if claim.failures or definition.deadline is not None:
             await self._load_time_limits(attempt, definition)
         if claim.has_stream:
             await backend.open_stream().load()
         sink = None
-        if self._keep_logs is not None:
+        if self.keep_logs is not None:
             log = AttemptLog()
-            sink = LogSink(self._keep_logs, log.append)
+            sink = LogSink(self.keep_logs, log.append)
             attempt.read_log = partial(_encode_log, log, attempt, definition)
         ctx = build_context(
             definition,
             claim,
             traceparent=attempt.traceparent,
             deadline=attempt.deadline,
-            original_job=self._services.store.jobs.origin(claim.job) if definition.is_durable else None,
-            app=self._app,
+            original_job=self.services.store.jobs.origin(claim.job) if definition.is_durable else None,
+            app=self.app,
             actor=attempt.slot.actor,
             batch=await self._load_batch(claim, definition) if claim.batch or claim.replay_of else None,
             backend=backend,
@@ -113,13 +106,13 @@ class ContextBuilder:
         )
         if isinstance(ctx, DurableContext):
             options = build_journal_options(definition, claim, definition.retry_for(claim), attempt.deadline_start)
-            stored = StoredJournal(attempt, self._services, self._journal_writer)
-            stored.journal = self._journal_writer.journals[claim.run_id] = attach_journal(ctx, stored, options)
+            stored = StoredJournal(attempt, self.services, self.journal_writer)
+            stored.journal = self.journal_writer.journals[claim.run_id] = attach_journal(ctx, stored, options)
         return ctx
 
     async def _check_no_journal(self, claim: Claim) -> None:
         try:
-            has_journal = await self._journal_writer.lookups.put(claim.fence)
+            has_journal = await self.journal_writer.lookups.put(claim.fence)
         except ActorJobsError as error:
             raise WorkerIncompatible(f"Failed to check whether the run has recorded steps: {error}") from error
         if has_journal:
@@ -131,7 +124,7 @@ class ContextBuilder:
     async def _load_time_limits(self, attempt: RunningAttempt, definition: Definition) -> None:
         """Set the start times of `max_elapsed` and the deadline, if they depend on the history."""
         claim = attempt.claim
-        runs = self._services.store.runs
+        runs = self.services.store.runs
         if claim.failures and definition.retry_for(claim).max_elapsed is not None:
             attempt.retrying_since -= measure_retry_time(await runs.history(claim.run_id), claim.failures)
         deadline = definition.deadline
@@ -142,13 +135,13 @@ class ContextBuilder:
         if claim.batch is not None:
             # A durable handler's dispatches have keys, so they need no matching against earlier attempts.
             is_repeated = (claim.attempt > 1 or claim.replay_of is not None) and not definition.is_durable
-            return Batch(parse_batch_id(claim.batch), self._dispatcher, resumed=is_repeated)
+            return Batch(parse_batch_id(claim.batch), self.dispatcher, resumed=is_repeated)
         # This replay is not in a batch, but its handler may read the original run's batch.
         with suppress(ActorJobsError):
             if claim.replay_of:
-                batch = await self._services.store.batches.find_for_replay(claim.replay_of)
+                batch = await self.services.store.batches.find_for_replay(claim.replay_of)
                 if batch:
-                    return Batch(parse_batch_id(batch), self._dispatcher)
+                    return Batch(parse_batch_id(batch), self.dispatcher)
         return None
 
 

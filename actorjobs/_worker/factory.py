@@ -162,12 +162,12 @@ def _build_pools(services: Services, executor: Executor, lease: Lease, options: 
     return [
         Pool(
             services,
-            name=name,
+            queue=name,
             options=queue,
             jobs=jobs,
             executor=executor,
             performers=performers,
-            new_actor=options.actors.get(name),
+            make_actor=options.actors.get(name),
             app=options.app,
             strategy=LimitAwareStrategy(services, queue=name, jobs=jobs),
             claim_due=options.claim_due,

@@ -125,7 +125,7 @@ class Process:
             candidates=self._candidates,
             owner=lambda: self.owner,
         )
-        fetcher.start()
+        fetcher.task.start()
 
         async def arrived() -> list[Claim]:
             idle_ticks = 0

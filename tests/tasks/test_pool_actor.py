@@ -44,7 +44,7 @@ class Harness:
             load=self.load,
             make=lambda: UserActor(self),
             isolated=False,
-            predecessors=(),
+            predecessors=[],
             start_error=self.last_error,
             clock=clock,
         )
@@ -61,13 +61,13 @@ class Harness:
         """Queue the claims, let the actor process them, and return all events so far."""
         for claim in claims:
             self.claims.put_nowait(claim)
-        self.actor.start()
+        self.actor.task.start()
         await loop_turns(20)
         return self.events
 
     async def stop(self) -> None:
         self.actor.cancel()
-        await self.actor.wait_stopped()
+        await self.actor.task.wait_stopped()
 
 
 class UserActor(aj.Actor):
@@ -119,7 +119,7 @@ async def test_failed_start_is_retried_within_five_seconds(harness: Harness, clo
         asyncio.CancelledError(),
         *[ConnectionError("down")] * 6,
     ]
-    harness.actor.start()
+    harness.actor.task.start()
     await clock.advance(1)
     assert harness.last_error.last_error == "ConnectionError: down"
     assert harness.load.ready == 0
@@ -165,9 +165,9 @@ async def test_stop_during_liveness_check_releases_run(harness: Harness, clock: 
 
 async def test_retired_actor_finishes_its_run(harness: Harness) -> None:
     await harness.feed("wait", "one")
-    harness.actor.retire()
+    harness.actor.task.retire()
     await loop_turns(5)
-    assert harness.actor.is_running
+    assert harness.actor.task.is_running
     await harness.stop()
     assert harness.events == ["start", "wait", "stop"]
 

@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.executor import restart_actors
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
@@ -69,8 +68,7 @@ class ProcessPool:
         exception objects. This method raises only `CancelledError`, after killing the
         child.
         """
-        restart = partial(restart_actors, self._services.store)
-        handler = RequestHandler(attempt, self._dispatcher, restart, self._tracer)
+        handler = RequestHandler(attempt, self._dispatcher, self._services)
         try:
             trace = None if self._tracer is None else self._tracer.inject_context()
             message, *members = (
@@ -219,9 +217,6 @@ class ProcessPool:
             await asyncio.wait({child.exited for child in self._children})
         if self._fork_server is not None:
             await self._fork_server.close()
-
-    def __repr__(self) -> str:
-        return f"<ProcessPool children={len(self._children)} idle={len(self._idle)}>"
 
 
 def _has_failed(task: asyncio.Task[ChildProcess]) -> bool:

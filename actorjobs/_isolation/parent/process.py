@@ -9,6 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from actorjobs._compat.processes import get_interpreter_flags
@@ -85,24 +86,20 @@ async def spawn(module: str, arguments: tuple[int, ...], *, pass_fds: Sequence[i
     return await platform.SpawnedProcess.start(command, pass_fds=pass_fds)
 
 
+@dataclass(eq=False, repr=False)
 class ChildProcess:
     """A child process that performs one run at a time.
 
     The `exited` task finishes once the child and all of its subprocesses have exited.
     """
 
-    def __init__(
-        self,
-        process: ProcessHandle,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        kind: ChildKind,
-    ) -> None:
-        self.kind = kind
-        self.pid = process.pid
-        self._process = process
-        self._reader = reader
-        self._writer = writer
+    process: ProcessHandle
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    kind: ChildKind
+
+    def __post_init__(self) -> None:
+        self.pid = self.process.pid
         self._loop = asyncio.get_running_loop()
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
@@ -208,7 +205,7 @@ class ChildProcess:
         self._handler = handler
         self._result = self._loop.create_future()
         try:
-            self._send({**message, "run": self._runs, "now": handler.now().isoformat()})
+            self._send({**message, "run": self._runs, "now": handler.attempt.now().isoformat()})
             return await self._await_result(cooperative_reason)
         finally:
             self._handler = None
@@ -243,15 +240,15 @@ class ChildProcess:
     def kill(self) -> None:
         """Kill the child and all of its subprocesses."""
         self._is_killed = True
-        self._process.kill()
+        self.process.kill()
 
     def _send(self, message: Message) -> None:
-        if not self.exited.done() and not self._writer.is_closing():
-            self._writer.write(messages.pack(message))
+        if not self.exited.done() and not self.writer.is_closing():
+            self.writer.write(messages.pack(message))
 
     async def _supervise(self) -> None:
         reading = start_task(self._listen())
-        exiting = start_task(self._process.wait())
+        exiting = start_task(self.process.wait())
         try:
             await asyncio.wait({reading, exiting}, return_when=asyncio.FIRST_COMPLETED)
             if self._fault is None:
@@ -264,16 +261,16 @@ class ChildProcess:
         finally:
             self.kill()
             reading.cancel()
-            self._writer.close()
+            self.writer.close()
             await asyncio.wait({reading})
             with suppress(OSError):
-                await self._writer.wait_closed()
+                await self.writer.wait_closed()
             self._resolve_start(ProcessDied(f"The child process did not start. It {self._describe_exit()}."))
 
     async def _listen(self) -> None:
         try:
             while True:
-                self._on_message(await messages.read(self._reader))
+                self._on_message(await messages.read(self.reader))
         except (asyncio.IncompleteReadError, OSError):
             pass
         except ProtocolError:
@@ -288,7 +285,7 @@ class ChildProcess:
                     self._resolve_start(start_error(message))
                 case "started" if message["run"] == self._runs and self._handler is not None:
                     self._has_started_run = True
-                    self._handler.on_start()
+                    self._handler.attempt.child_started()
                 case "result" if message["run"] == self._runs and not self._result.done():
                     self._requested_recycle = message["should_recycle"] is True
                     self._result.set_result(decode_result_message(message))
@@ -334,16 +331,7 @@ class ChildProcess:
         """Describe the exit as a verb phrase, such as "was killed by SIGKILL"."""
         if self._fault is not None:
             return f"was killed because {self._fault}"
-        return describe_status(self._process.returncode)
-
-    def __repr__(self) -> str:
-        if self.exited.done():
-            state = "exited"
-        elif self._handler:
-            state = "running"
-        else:
-            state = "idle"
-        return f"<ChildProcess pid={self.pid} state={state} runs={self._runs}>"
+        return describe_status(self.process.returncode)
 
 
 def _attempt_finished_error() -> ContextMissing:

@@ -57,7 +57,7 @@ class Poller:
 
     def _has_free_slot(self, queue: str) -> bool:
         [pool] = (pool for pool in self.pools if pool.queue == queue)
-        return pool.fetcher.is_running and pool.unavailable_reason is None and not pool.load.is_full
+        return pool.fetcher.task.is_running and pool.unavailable_reason is None and not pool.load.is_full
 
     async def _poll(self) -> float | None:
         notifier = self.services.notifier

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
@@ -15,39 +15,29 @@ MAX_HELD_RUNS = 1000
 """The maximum number of held runs to publish, which bounds the size of the row."""
 
 
+@dataclass(eq=False, repr=False)
 class WorkerStatus:
     """The current errors of a worker's components."""
 
-    def __init__(
-        self,
-        store: Store,
-        lease: Lease,
-        pools: Sequence[Pool],
-        executor: Executor,
-        *,
-        metadata: WorkerMetadata,
-        errors: Callable[[], Mapping[str, str]],
-    ) -> None:
-        """Create the status.
+    store: Store
+    lease: Lease
+    pools: Sequence[Pool]
+    executor: Executor
+    metadata: WorkerMetadata
+    """The fields that never change."""
+    errors: Callable[[], Mapping[str, str]]
+    """A function that returns the current errors, by component."""
 
-        `metadata` holds the fields that never change. `errors()` returns the current
-        errors by component.
-        """
-        self._store = store
-        self._lease = lease
-        self._pools = pools
-        self._executor = executor
-        self._metadata = metadata
-        self._errors = errors
+    def __post_init__(self) -> None:
         self._published: tuple[str, WorkerMetadata] | None = None
 
     @property
     def health(self) -> dict[str, str]:
         """All current errors, by component. Empty if the worker is healthy."""
-        errors = dict(self._errors()) | {f"queue {queue}": error for queue, error in self._unavailable_queues.items()}
-        if self._lease.claiming_owner is None:
-            cause = self._lease.last_error or "The store is unavailable."
-            errors["lease"] = f"Not renewed for {self._lease.age:.0f} s: {cause}"
+        errors = dict(self.errors()) | {f"queue {queue}": error for queue, error in self._unavailable_queues.items()}
+        if self.lease.claiming_owner is None:
+            cause = self.lease.last_error or "The store is unavailable."
+            errors["lease"] = f"Not renewed for {self.lease.age:.0f} s: {cause}"
         return errors
 
     @property
@@ -55,27 +45,27 @@ class WorkerStatus:
         """The errors of the queues whose actors keep failing to start."""
         return {
             pool.queue: pool.unavailable_reason
-            for pool in self._pools
+            for pool in self.pools
             if pool.is_failing and pool.unavailable_reason is not None
         }
 
     @property
     def _unavailable_queues(self) -> dict[str, str]:
-        return {pool.queue: pool.unavailable_reason for pool in self._pools if pool.unavailable_reason is not None}
+        return {pool.queue: pool.unavailable_reason for pool in self.pools if pool.unavailable_reason is not None}
 
     async def publish(self) -> None:
         """Write the status to the worker's row if it has changed."""
-        queues = {pool.queue: pool.load.concurrency for pool in self._pools}
-        held = sorted(self._executor.held_runs)[:MAX_HELD_RUNS]
-        held_runs = {run_id: self._executor.running[run_id].claim.job for run_id in held}
+        queues = {pool.queue: pool.load.concurrency for pool in self.pools}
+        held = sorted(self.executor.held_runs)[:MAX_HELD_RUNS]
+        held_runs = {run_id: self.executor.running[run_id].claim.job for run_id in held}
         metadata = replace(
-            self._metadata,
+            self.metadata,
             queues=queues,
             unavailable_queues=self._unavailable_queues,
-            errors=dict(self._errors()),
+            errors=dict(self.errors()),
             held_runs=held_runs,
         )
-        owner = self._lease.owner
+        owner = self.lease.owner
         if owner is not None and self._published != (owner, metadata):
-            await self._store.workers.update_metadata(owner, metadata)
+            await self.store.workers.update_metadata(owner, metadata)
             self._published = (owner, metadata)
