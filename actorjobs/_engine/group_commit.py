@@ -41,6 +41,9 @@ logger = logging.getLogger("actorjobs.worker")
 I = TypeVar("I")  # noqa: E741
 O = TypeVar("O")  # noqa: E741
 
+Commit: TypeAlias = Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]]
+"""A function that commits a group of items, and returns a result or an error for each."""
+
 _Entry: TypeAlias = tuple[I, asyncio.Future[O], float]
 """An item, the future for its result, and the monotonic time at which it was queued."""
 
@@ -65,9 +68,7 @@ class SplitGroup(Exception):
 class GroupCommit(Generic[I, O]):
     """A queue of writes that are committed one group at a time."""
 
-    def __init__(
-        self, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], timeout: float = math.inf
-    ) -> None:
+    def __init__(self, name: str, commit: Commit[I, O], timeout: float = math.inf) -> None:
         self._name = name
         self._commit = commit
         self.timeout = timeout
@@ -168,9 +169,7 @@ class GroupCommit(Generic[I, O]):
                 await asyncio.sleep(RETRY_DELAY / 10)
 
 
-async def commit_or_bisect(
-    commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], items: Sequence[I]
-) -> Sequence[O | Exception]:
+async def commit_or_bisect(commit: Commit[I, O], items: Sequence[I]) -> Sequence[O | Exception]:
     """Return each item's result or error, bisecting a failed group to isolate the bad items."""
     try:
         return await commit(items)
@@ -189,9 +188,7 @@ def mark_own_runs_new(results: Sequence[O], envelopes: Sequence[Envelope]) -> Se
     ]
 
 
-def group_calls(
-    store: Store, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]]
-) -> Callable[[I], Awaitable[O]]:
+def group_calls(store: Store, name: str, commit: Commit[I, O]) -> Callable[[I], Awaitable[O]]:
     """Return a function that commits an item together with those of concurrent callers.
 
     On an external database, each caller has its own transaction, so nothing is grouped.
@@ -285,9 +282,11 @@ class GroupCommitWriter:
         claims = (self._claims, *self._separate_claims.values())
         return *claims, *self._registered, self.progress_updates, self.settlements, self._keyed, self._dispatches
 
-    def register(self, *groups: GroupCommit[Any, Any]) -> None:
-        """Drain and stop a feature's group commits together with the engine's."""
-        self._registered += groups
+    def new_group(self, name: str, commit: Commit[I, O], timeout: float = math.inf) -> GroupCommit[I, O]:
+        """Create a feature's group commit, which is drained and stopped with the engine's."""
+        group = GroupCommit[I, O](name, commit, timeout)
+        self._registered.append(group)
+        return group
 
     def claim(self, item: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
         """Claim due runs for an owner.
@@ -296,7 +295,7 @@ class GroupCommitWriter:
         are grouped separately, so that they do not delay other claims.
         """
         request, _ = item
-        is_separate = request.may_block or request.poison_candidates
+        is_separate = request.partitioned or request.poison_candidates  # A limit key may be locked.
         return (self._separate_claims[request.queue] if is_separate else self._claims).put(item)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:

@@ -102,11 +102,6 @@ class ClaimRequest:
     partitioned: bool = False
     include_next_due: bool = True
 
-    @property
-    def may_block(self) -> bool:
-        """Whether the claim may wait for a lock on a limit key."""
-        return self.partitioned
-
 
 @frozen
 class ClaimResult:

@@ -41,22 +41,14 @@ class DependencyResolver(Subscriber):
         self._has_pending = asyncio.Event()
         self._is_checking = False
         self._background = Background(name="actorjobs-resolver", work=self._work)
+        self.sweep_task = MaintenanceTask(
+            "dependencies", SWEEP_INTERVAL, self._sweep, leader_only=True, on_demand=True, virtual_interval=0
+        )
+        """The fallback for runs that a crashed process failed to unblock."""
 
     @property
     def is_idle(self) -> bool:
         return not (self._run_ids or self._batch_ids or self._is_checking)
-
-    @property
-    def sweep_task(self) -> MaintenanceTask:
-        """The fallback for runs that a crashed process failed to unblock."""
-        return MaintenanceTask(
-            name="dependencies",
-            interval=SWEEP_INTERVAL,
-            run=self._sweep,
-            leader_only=True,
-            on_demand=True,
-            virtual_interval=0,
-        )
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime
@@ -11,19 +12,17 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, RetryItem
+from actorjobs._engine.group_commit import LOCKED_SECONDS, Commit, GroupCommit, GroupCommitWriter, RetryItem
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import STAY_SECONDS
 from actorjobs._jobs.durable.journal import Journal
-from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
-from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._store.store import Store
@@ -44,41 +43,28 @@ class JournalWriter:
         self.resolver = resolver
         self._writer = writer
         journal = store.journal
-        self.saves = GroupCommit[tuple[Fence, Entry], bool]("steps", partial(self._persist, journal.save))
-        self.waits = GroupCommit[tuple[Fence, Wait], WaitResult | None]("waits", partial(self._persist, journal.wait))
-        self.loads = GroupCommit[Fence, Snapshot]("journal loads", partial(self._persist, journal.load))
-        self.reloads = GroupCommit[tuple[Fence, Entry], Entry]("step reloads", partial(self._persist, journal.reload))
-        self.roles = GroupCommit[tuple[Fence, Mapping[str, str | None]], bool](
-            "step roles", partial(self._persist, journal.set_roles)
-        )
-        self.lookups = GroupCommit[Fence, bool]("journal lookups", partial(self._persist, journal.exist))
-        self.polls = GroupCommit[str, Sequence[str]]("wait polls", journal.poll)
-        self.messages = GroupCommit[Message, Delivery]("messages", self._send, LOCKED_SECONDS)
-        self.streams = GroupCommit[tuple[Fence, Sequence[Segment]], bool](
-            "streams", partial(self._persist, store.streams.append), LOCKED_SECONDS
-        )
+        self.saves = self._new_persistent_group("steps", journal.save)
+        self.waits = self._new_persistent_group("waits", journal.wait)
+        self.loads = self._new_persistent_group("journal loads", journal.load)
+        self.reloads = self._new_persistent_group("step reloads", journal.reload)
+        self.roles = self._new_persistent_group("step roles", journal.set_roles)
+        self.lookups = self._new_persistent_group("journal lookups", journal.exist)
+        self.polls = writer.new_group("wait polls", journal.poll)
+        self.messages = writer.new_group("messages", self._send, LOCKED_SECONDS)
+        self.streams = self._new_persistent_group("streams", store.streams.append, LOCKED_SECONDS)
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
-        writer.register(
-            self.saves,
-            self.waits,
-            self.loads,
-            self.reloads,
-            self.roles,
-            self.lookups,
-            self.polls,
-            self.messages,
-            self.streams,
-        )
 
-    async def _persist(
-        self, commit: Callable[[Sequence[I]], Awaitable[Sequence[T | Exception]]], items: Sequence[I]
-    ) -> Sequence[T | Exception]:
-        """Keep trying while the store is unavailable, or a finished step would be repeated."""
-        try:
-            return await commit(items)
-        except StoreUnavailable as error:
-            return [error if self._writer.is_abandoned else RetryItem()] * len(items)
+    def _new_persistent_group(self, name: str, commit: Commit[I, T], timeout: float = math.inf) -> GroupCommit[I, T]:
+        """Create a group that outlasts an outage, so that a finished step is not repeated."""
+
+        async def persist(items: Sequence[I]) -> Sequence[T | Exception]:
+            try:
+                return await commit(items)
+            except StoreUnavailable as error:
+                return [error if self._writer.is_abandoned else RetryItem()] * len(items)
+
+        return self._writer.new_group(name, persist, timeout)
 
     async def _send(self, messages: Sequence[Message]) -> Sequence[Delivery | Exception]:
         results = await self._store.inbox.send(messages)

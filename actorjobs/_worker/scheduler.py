@@ -49,16 +49,8 @@ class Scheduler:
         self._declaration = declaration
         self._declared_at = services.clock.monotonic()
         self._metrics = metrics
-
-    @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(
-            name="schedules",
-            interval=TICK_INTERVAL,
-            run=self.poll,
-            on_demand=True,
-            virtual_interval=0,
-            stops_virtual_clock=True,
+        self.task = MaintenanceTask(
+            "schedules", TICK_INTERVAL, self.poll, on_demand=True, virtual_interval=0, stops_virtual_clock=True
         )
 
     async def poll(self) -> bool | float | None:

@@ -33,7 +33,7 @@ def guard_task(lease: Lease, pools: Sequence[Pool], executor: Executor) -> Maint
             executor.abandon_all(CancelReason.LOST)
         return lease.timing.check_interval  # Without jitter.
 
-    return MaintenanceTask(name="lease guard", interval=lease.timing.check_interval, run=run, virtual_interval=0)
+    return MaintenanceTask("lease guard", lease.timing.check_interval, run, virtual_interval=0)
 
 
 def cancel_revoked(executor: Executor, owner: str) -> None:

@@ -39,7 +39,7 @@ class Poller:
 
     @property
     def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name=_TASK_NAME, interval=POLL_INTERVAL, run=self._poll, virtual_interval=0)
+        return MaintenanceTask(_TASK_NAME, POLL_INTERVAL, self._poll, virtual_interval=0)
 
     @property
     def listener(self) -> Listener:

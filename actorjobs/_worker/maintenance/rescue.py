@@ -46,7 +46,7 @@ def rescue_task(
             raise
         return has_more or detector.interval
 
-    return MaintenanceTask(name="rescue", interval=LeaseTiming().rescue_interval, run=run, virtual_interval=0)
+    return MaintenanceTask("rescue", LeaseTiming().rescue_interval, run, virtual_interval=0)
 
 
 def reconcile_task(
@@ -62,7 +62,7 @@ def reconcile_task(
             await reconciler.reconcile(running, partial(executor.cancel, reason=CancelReason.LOST))
 
     interval = LeaseTiming().heartbeat_interval
-    return MaintenanceTask(name="reconcile", interval=interval, run=run, virtual_interval=interval)
+    return MaintenanceTask("reconcile", interval, run, virtual_interval=interval)
 
 
 async def rescue(

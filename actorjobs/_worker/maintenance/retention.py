@@ -19,19 +19,14 @@ ONE_WRITER_PURGE_LIMIT = 500
 
 
 def expiry_task(services: Services) -> MaintenanceTask:
-    return MaintenanceTask(
-        name="expiry", interval=EXPIRY_INTERVAL, run=partial(expire, services), on_demand=True, virtual_interval=0
-    )
+    return MaintenanceTask("expiry", EXPIRY_INTERVAL, partial(expire, services), on_demand=True, virtual_interval=0)
 
 
 def retention_task(services: Services, retention: Mapping[RunState, float | None]) -> MaintenanceTask:
     """Return the task that deletes finished runs after `retention[state]` seconds."""
+    purge = partial(_purge, services, retention)
     return MaintenanceTask(
-        name="retention",
-        interval=RETENTION_INTERVAL,
-        run=partial(_purge, services, retention),
-        leader_only=True,
-        virtual_interval=VIRTUAL_RETENTION_INTERVAL,
+        "retention", RETENTION_INTERVAL, purge, leader_only=True, virtual_interval=VIRTUAL_RETENTION_INTERVAL
     )
 
 

@@ -31,10 +31,7 @@ class AttemptCounts(Subscriber):
     def __init__(self, store: Store) -> None:
         self._store = store
         self._stats: dict[tuple[str, str], AttemptStats] = {}
-
-    @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="statistics", interval=COUNTS_INTERVAL, run=self.write)
+        self.task = MaintenanceTask("statistics", COUNTS_INTERVAL, self.write)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         has_succeeded = settlement.outcome is Outcome.SUCCEEDED
@@ -75,11 +72,8 @@ class BacklogRecorder:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._due_at = 0.0
-
-    @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(
-            name="backlog history", interval=BACKLOG_INTERVAL, run=self.write, leader_only=True, virtual_interval=0
+        self.task = MaintenanceTask(
+            "backlog history", BACKLOG_INTERVAL, self.write, leader_only=True, virtual_interval=0
         )
 
     async def write(self) -> float:

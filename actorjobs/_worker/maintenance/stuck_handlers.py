@@ -31,10 +31,7 @@ class StuckHandlerMonitor:
         self._pools = pools
         self._running = running
         self._reported: frozenset[str] = frozenset()
-
-    @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="stuck handlers", interval=CHECK_INTERVAL, run=self._check)
+        self.task = MaintenanceTask("stuck handlers", CHECK_INTERVAL, self._check)
 
     async def _check(self) -> None:
         stuck = {pool.queue: attempts for pool in self._pools if (attempts := self._find_stuck(pool))}

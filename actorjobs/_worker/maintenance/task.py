@@ -22,7 +22,7 @@ FALLBACK_INTERVAL = 60.0
 MAX_THROTTLE_SECONDS = 20.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class MaintenanceTask:
     """Periodic work that a feature adds to every worker."""
 

@@ -30,10 +30,7 @@ class UnknownJobs:
         self._ignored_jobs = set(services.registry.jobs)
         """The jobs that are registered or have already been logged."""
         self._is_first_check = True
-
-    @property
-    def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="unknown jobs", interval=CHECK_INTERVAL, run=self._check)
+        self.task = MaintenanceTask("unknown jobs", CHECK_INTERVAL, self._check)
 
     async def _check(self) -> float | None:
         if self._is_first_check:  # At startup, the store is busy and does not have this worker's metadata yet.

@@ -19,7 +19,7 @@ from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Segment, Source, Stream, digest_checkpoint
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.store import Store
-from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost, StoreUnavailable
+from actorjobs.errors import ActorJobsError, InvalidOption, LeaseLost
 
 FLUSH_SECONDS = 0.05
 RETRY_SECONDS = 1.0
@@ -38,7 +38,6 @@ class StreamWriter:
         self._unconfirmed: list[Segment] = []
         self._in_flight: asyncio.Future[bool] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._load_error: StoreUnavailable | None = None
         self._is_new = not attempt.claim.has_stream
         self._is_lost = False
         self._is_closed = False
@@ -47,11 +46,7 @@ class StreamWriter:
 
     async def load(self) -> None:
         """Read what earlier attempts have written."""
-        try:
-            self._stream = await self._store.streams.load(self._attempt.claim.run_id)
-        except StoreUnavailable as error:
-            self._load_error = error
-            raise
+        self._stream = await self._store.streams.load(self._attempt.claim.run_id)
 
     async def write(self, source: Source, text: str) -> None:
         if self._is_closed or self._attempt.is_finished or self._attempt.is_completing:
@@ -85,8 +80,6 @@ class StreamWriter:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        if self._load_error is not None:
-            return AttemptResult(outcome=Outcome.SNOOZED, delay=RETRY_SECONDS, error=truncate_error(self._load_error))
         if self._is_completed and result.outcome is Outcome.SUCCEEDED:
             return result
         is_continued = result.suspension is not None and result.suspension.payload is not None
