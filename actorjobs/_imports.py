@@ -7,8 +7,10 @@ import sys
 from collections.abc import Callable, Mapping
 from functools import cache
 from importlib import import_module
+from operator import attrgetter
 from pkgutil import iter_modules
 from threading import RLock
+from typing import Any
 
 HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry", "types")
 """The modules that a handler may need, even in a child process."""
@@ -66,3 +68,14 @@ def preload(*names: str) -> None:
         if name not in _DRIVER_PACKAGES:
             path = getattr(import_module(f"actorjobs.{name}"), "__path__", ())
             preload(*(module.name for module in iter_modules(path, f"{name}.")))
+
+
+def import_object(name: str) -> Any:
+    """Import and return the object named `module:qualname`.
+
+    Raises:
+        ImportError: The module cannot be imported.
+        AttributeError: The module has no such object.
+    """
+    module, _, path = name.partition(":")
+    return attrgetter(path)(import_module(module))

@@ -149,6 +149,18 @@ def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
         return thread.submit(copy_context().run, asyncio.run, work()).result()
 
 
+async def capture_result(make: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
+    """Await `make()`, and return its value and its error as a pair.
+
+    A `SystemExit` that escapes a task would stop the event loop, and a task cannot pass
+    every `BaseException` to another thread.
+    """
+    try:
+        return await make(), None
+    except BaseException as error:
+        return None, error
+
+
 def unwrap_result(value: Any, error: BaseException | None) -> Any:
     """Return the value, or raise the error."""
     try:
@@ -432,7 +444,9 @@ class Periodic:
             async with asyncio.timeout(CALL_TIMEOUT):
                 result = await guard_cancellation(self._fn())
         except Exception as error:
-            self._record_failure(error)
+            self.failures += 1
+            self._consecutive_failures += 1
+            self._log.record(error)
             return None
         finally:
             self.is_calling = False
@@ -441,11 +455,6 @@ class Periodic:
         self._consecutive_failures = 0
         self._log.clear()
         return result
-
-    def _record_failure(self, error: Exception) -> None:
-        self.failures += 1
-        self._consecutive_failures += 1
-        self._log.record(error)
 
 
 class Cancellation:

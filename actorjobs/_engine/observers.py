@@ -22,7 +22,7 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Envelope, Observation, RunState
 from actorjobs._support.clock import Clock
 from actorjobs._support.framework_hooks import call_with_hooks
-from actorjobs._tasks import start_task
+from actorjobs._tasks import capture_result, start_task
 
 logger = logging.getLogger("actorjobs.observers")
 
@@ -107,7 +107,7 @@ class _Listener:
         self._name = _get_observer_name(observer)
         self._waiting: deque[Observation] = deque(maxlen=MAX_PENDING)
         self._task: asyncio.Task[None] | None = None
-        self._abandoned_call: asyncio.Task[BaseException | None] | None = None
+        self._abandoned_call: asyncio.Task[object] | None = None
         self._was_slow = False
         self.dropped = 0
 
@@ -152,7 +152,7 @@ class _Listener:
             await self._wait_for(result, observation)
 
     async def _wait_for(self, awaitable: Awaitable[None], observation: Observation) -> None:
-        call = start_task(_capture_error(awaitable), name=f"observer {self._name}")
+        call = start_task(capture_result(partial(call_with_hooks, lambda: awaitable)), name=f"observer {self._name}")
         try:
             is_late = bool((await asyncio.wait({call}, timeout=CALL_TIMEOUT))[1])
         finally:  # This also runs if the listener is closed during the wait.
@@ -160,7 +160,7 @@ class _Listener:
                 await self._cancel(call)
         if call is self._abandoned_call:
             return
-        error = call.result()
+        _, error = call.result()
         if is_late:
             cause = error
             error = TimeoutError(f"The observer did not finish within {CALL_TIMEOUT:g} s.")
@@ -168,7 +168,7 @@ class _Listener:
         if error is not None:
             self._log_failure(observation, error)
 
-    async def _cancel(self, call: asyncio.Task[BaseException | None]) -> None:
+    async def _cancel(self, call: asyncio.Task[object]) -> None:
         """Cancel the call, and abandon it if it does not stop."""
         call.cancel()
         try:
@@ -200,16 +200,3 @@ class _Listener:
 def _get_observer_name(observer: Observer) -> str:
     function = observer.func if isinstance(observer, partial) else observer
     return str(getattr(function, "__qualname__", type(function).__qualname__))
-
-
-async def _capture_error(awaitable: Awaitable[None]) -> BaseException | None:
-    """Await the observer, and return its error if it raises.
-
-    The error is returned because a `SystemExit` that escapes a task would stop the
-    event loop.
-    """
-    try:
-        await call_with_hooks(lambda: awaitable)
-    except BaseException as error:
-        return error
-    return None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from actorjobs import _codec as codec
-from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
+from actorjobs._imports import import_object
+from actorjobs._isolation.import_names import locate_main_script, require_import_name
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs.declare.discovery import get_definition
@@ -140,11 +142,9 @@ def exception_paths(definition: Definition) -> dict[str, list[str] | None]:
 
 def _get_job_path(definition: Definition) -> str:
     path = definition.script or ""
-    try:
+    with suppress(ImportError, AttributeError, ValueError):
         if get_definition(import_object(path)).name == definition.name:
             return path
-    except (ImportError, AttributeError, ValueError):
-        pass
     raise InvalidOption(
         f"A child process must import the job as {path}, but it was not found there. Define the job at module "
         "level, under its function's name."
@@ -152,32 +152,25 @@ def _get_job_path(definition: Definition) -> str:
 
 
 def get_actor_path(kind: type[Actor]) -> str:
-    path = get_import_name(kind)
-    if path is None:
-        raise InvalidOption(
-            f"A child process cannot import the actor {kind.__qualname__}. Define the class at module level."
-        )
-    return path
+    return require_import_name(
+        kind, f"A child process cannot import the actor {kind.__qualname__}. Define the class at module level."
+    )
 
 
 def _get_context_path(factory: Callable[..., Any]) -> str:
-    path = get_import_name(factory)
-    if path is None:
-        raise InvalidOption(
-            "context= must be importable, because child processes enter it too. Use a module-level function or "
-            "class, not a lambda, local function, partial, or bound method."
-        )
-    return path
+    return require_import_name(
+        factory,
+        "context= must be importable, because child processes enter it too. Use a module-level function or "
+        "class, not a lambda, local function, partial, or bound method.",
+    )
 
 
 def _get_error_path(error_class: type[BaseException]) -> str:
-    path = get_import_name(error_class)
-    if path is None:
-        raise InvalidOption(
-            f"The default retry= policy refers to {error_class.__qualname__}, which a child process cannot import. "
-            "Define the exception class at module level."
-        )
-    return path
+    return require_import_name(
+        error_class,
+        f"The default retry= policy refers to {error_class.__qualname__}, which a child process cannot import. "
+        "Define the exception class at module level.",
+    )
 
 
 def _to_tuple(error_classes: type[BaseException] | tuple[type[BaseException], ...]) -> tuple[type[BaseException], ...]:

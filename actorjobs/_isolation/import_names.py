@@ -5,37 +5,24 @@ This also works for objects that are defined in the main script.
 
 from __future__ import annotations
 
-import importlib
 import importlib.util
 import os
 import sys
+from contextlib import suppress
 from types import CodeType, ModuleType
 from typing import Any, cast
 
+from actorjobs._imports import import_object
 from actorjobs.errors import InvalidOption
 
 
-def import_object(name: str) -> Any:
-    """Import and return the object named `module:qualname`.
-
-    Raises:
-        ImportError: The module cannot be imported.
-        AttributeError: The module has no such object.
-    """
-    module, _, path = name.partition(":")
-    value: Any = importlib.import_module(module)
-    for part in path.split("."):
-        value = getattr(value, part)
-    return value
-
-
-def get_import_name(target: Any) -> str | None:
-    """Return the object's `module:qualname`, or `None` if it is not importable."""
+def require_import_name(target: Any, message: str) -> str:
+    """Return the object's `module:qualname`, or raise `InvalidOption` with the message."""
     name = f"{getattr(target, '__module__', None)}:{getattr(target, '__qualname__', None)}"
-    try:
-        return name if import_object(name) == target else None
-    except (ImportError, AttributeError, ValueError):
-        return None
+    with suppress(ImportError, AttributeError, ValueError):
+        if import_object(name) == target:
+            return name
+    raise InvalidOption(message)
 
 
 def locate_main_script() -> dict[str, str]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Protocol
@@ -19,14 +18,13 @@ from actorjobs._codec import truncate_error
 from actorjobs._isolation.messages import Message, from_json, to_json
 from actorjobs._isolation.protocol import decode_result_message, encode_result_message
 from actorjobs._jobs.context import Signal
-from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.journal import PENDING, Journal
 from actorjobs._jobs.durable.values import encode_failure
 from actorjobs._model.journal import Entry, Snapshot, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, ProcessDied
 
@@ -42,21 +40,10 @@ class Requests(Protocol):
     async def request(self, method: str, **params: Any) -> Any: ...
 
 
-class _Watch:
-    """A timer that runs in the worker."""
-
-    def __init__(self, unwatch: Callable[[], object]) -> None:
-        self._unwatch = unwatch
-
-    def cancel(self) -> None:
-        self._unwatch()
-
-
-class PipeJournal:
+class PipeJournal(JournalBackend):
     """The `JournalBackend` in a child process, which delegates to a `JournalServer`."""
 
     is_isolated = True
-    random = staticmethod(random.random)
 
     journal: Journal
     task: asyncio.Task[Any]
@@ -120,11 +107,11 @@ class PipeJournal:
     async def poll(self) -> Sequence[str]:
         return list(await self._request("poll"))
 
-    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
         # The worker keeps the timer, because the step may block this process's event loop.
         watch_id = next(self._watch_ids)
         self._requests.send("journal", action="watch", id=watch_id, seconds=seconds, **_encode_expiry(expire()))
-        return _Watch(lambda: self._requests.send("journal", action="unwatch", id=watch_id))
+        return lambda: self._requests.send("journal", action="unwatch", id=watch_id)
 
     def replace_actor(self) -> None:
         self._requests.send("journal", action="replace_actor")
@@ -134,17 +121,8 @@ class PipeJournal:
         if self.journal.is_async:
             self.task.cancel()
 
-    def skip(self, seconds: float | None) -> bool:
-        return False
-
     def now(self) -> datetime:
         return self._sent_at + timedelta(seconds=time.monotonic() - self._started_at)
-
-    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
-        return asyncio.get_running_loop().call_later(seconds, callback)
-
-    def span(self, name: str) -> AbstractContextManager[object]:
-        return nullcontext()  # Only the worker records step spans.
 
 
 class JournalServer:
@@ -153,7 +131,7 @@ class JournalServer:
     def __init__(self, journal: Journal) -> None:
         self._backend = journal.backend
         self._snapshot = Snapshot([], {})
-        self._watches: dict[int, Timer] = {}
+        self._watches: dict[int, Callable[[], object]] = {}
         self._tries: dict[str, tuple[Expiry, datetime]] = {}
         """The crash record and the start time of each running try, by step name."""
         self._signals = asyncio.Queue[Signal]()
@@ -205,14 +183,14 @@ class JournalServer:
             case "replace_actor":
                 return backend.replace_actor()
             case "unwatch":
-                return self._watches.pop(request["id"]).cancel()
+                return self._watches.pop(request["id"])()
             case _:
                 raise KeyError(request["action"])
 
     async def record_crash(self, error: ProcessDied) -> AttemptResult | None:
         """Fail the tries that were running, and return the attempt's result if there were any."""
-        for watch in self._watches.values():
-            watch.cancel()
+        for unwatch in self._watches.values():
+            unwatch()
         if self._journal.gate.is_interrupted:
             return None
         entries = self._journal.entries

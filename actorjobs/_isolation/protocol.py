@@ -9,8 +9,8 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._imports import import_object
 from actorjobs._isolation.bootstrap import exception_paths
-from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.definition import Definition

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from importlib import import_module
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from typing_extensions import TypeVar
 
 from actorjobs._codec import TypeCodec, decode, encode
+from actorjobs._imports import import_object
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.chunk import Chunk
@@ -260,8 +259,7 @@ definition_adapters: dict[type, Callable[[Any], Definition]] = {}
 
 def _import_definition(script: str) -> Definition:
     """Import the job at `module:qualname` and return its definition."""
-    module, _, path = script.partition(":")
-    job = attrgetter(path)(import_module(module))
+    job = import_object(script)
     convert = definition_adapters.get(job.__class__)
     definition = convert(job) if convert else getattr(job, "_definition", None)
     if not isinstance(definition, Definition):

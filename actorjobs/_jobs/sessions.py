@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+from actorjobs._imports import import_object
 from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._support.framework_hooks import is_in_atomic_block
 from actorjobs._support.lifetime import ExpiringVar, current_lifetime
@@ -97,27 +98,20 @@ def _is_instance(value: object, module: str, name: str) -> bool:
 def track_sessions() -> None:
     """Start tracking the sessions and connections of handlers, if the process uses SQLAlchemy."""
     if "sqlalchemy" in sys.modules:
-        _listen_to_dialects()
+        # A listener for a connection event would make every engine dispatch all of those events.
+        listen_once("sqlalchemy:Engine", _on_execute, "do_execute", "do_executemany", "do_execute_no_params")
     if "sqlalchemy.orm" in sys.modules:
-        _listen_to_sessions()
+        listen_once("sqlalchemy.orm:Session", _on_transaction, "after_transaction_create")
+        listen_once("sqlalchemy.orm:Session", _on_connection, "after_begin")
 
 
 @cache
-def _listen_to_dialects() -> None:
-    from sqlalchemy import Engine, event
-
-    # A listener for a connection event would make every engine dispatch all of those events.
-    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-        event.listen(Engine, name, _on_execute)
-
-
-@cache
-def _listen_to_sessions() -> None:
+def listen_once(target: str, callback: Callable[..., None], *names: str) -> None:
+    """Register a listener for events of the SQLAlchemy class at `module:name`."""
     from sqlalchemy import event
-    from sqlalchemy.orm import Session
 
-    event.listen(Session, "after_transaction_create", _on_transaction)
-    event.listen(Session, "after_begin", _on_connection)
+    for name in names:
+        event.listen(import_object(target), name, callback)
 
 
 def _on_transaction(session: object, _transaction: object) -> None:

@@ -26,7 +26,6 @@ from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._store.store import Store
-from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import ActorJobsError, StoreUnavailable
@@ -190,9 +189,15 @@ class StoredJournal:
     async def poll(self) -> Sequence[str]:
         return await self._writer.polls.put(self._fence.run_id)
 
-    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
         self._mark_active(1)
-        return _Watch(self.call_later(seconds, partial(self._on_expiry, expire)), partial(self._mark_active, -1))
+        timer = self.call_later(seconds, partial(self._on_expiry, expire))
+
+        def unwatch() -> None:
+            timer.cancel()
+            self._mark_active(-1)
+
+        return unwatch
 
     def _on_expiry(self, expire: Callable[[], Expiry]) -> None:
         if self._attempt.ctx.cancel_reason is not None:
@@ -226,15 +231,3 @@ def _has_advanced(entry: Entry, before: Entry | None) -> bool:
     if entry.state == StepState.DONE:
         return before is None or before.state != StepState.DONE
     return is_new_checkpoint(entry.checkpoint, None if before is None else before.checkpoint)
-
-
-class _Watch:
-    """A timer that reports its cancellation."""
-
-    def __init__(self, timer: Timer, on_cancel: Callable[[], None]) -> None:
-        self._timer = timer
-        self._on_cancel = on_cancel
-
-    def cancel(self) -> None:
-        self._timer.cancel()
-        self._on_cancel()

@@ -26,12 +26,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from actorjobs import _codec as codec
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
-from actorjobs._imports import CLIENT_MODULES, HANDLER_MODULES, preload
+from actorjobs._imports import CLIENT_MODULES, HANDLER_MODULES, import_object, preload
 from actorjobs._isolation import child_guard
 from actorjobs._isolation.child.main_thread import MainThread
 from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests
 from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
-from actorjobs._isolation.import_names import import_object, load_main
+from actorjobs._isolation.import_names import load_main
 from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message, from_json

@@ -19,7 +19,7 @@ from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolv
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.sessions import track_sessions, watch_injected
 from actorjobs._support.annotations import get_signature
-from actorjobs._tasks import run_in_new_loop, unwrap_result
+from actorjobs._tasks import capture_result, run_in_new_loop, unwrap_result
 from actorjobs.errors import InvalidOption, describe
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -218,12 +218,7 @@ def _call_in_scope_sync(supply: Supply, call: Callable[..., Any]) -> Any:
         ready.set_result(functools.partial(copy_context().run, call, **values))
         return unwrap_result(*await asyncio.shield(asyncio.wrap_future(finished)))
 
-    async def hold_scope() -> _Outcome:
-        try:
-            return await _call_in_scope(supply, wait_for_thread), None
-        except BaseException as error:  # Otherwise, `SystemExit` would stop the event loop.
-            return None, error
-
+    hold_scope = functools.partial(capture_result, lambda: _call_in_scope(supply, wait_for_thread))
     ctx = running_context()
     run = run_in_new_loop if ctx is None else ContextInternals(ctx).backend.run_on_loop
     with ThreadPoolExecutor(1) as waiter:

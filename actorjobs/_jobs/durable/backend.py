@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
@@ -28,14 +30,12 @@ class JournalBackend(Protocol):
     returns `False` or `None` if the attempt no longer owns the run.
     """
 
-    @property
-    def is_isolated(self) -> bool:
-        """Whether the handler runs in a child process."""
-        ...
+    is_isolated: bool = False
+    """Whether the handler runs in a child process."""
 
     def start(self) -> None:
         """Handle the start of the handler."""
-        ...
+        return
 
     async def load(self) -> Snapshot: ...
 
@@ -53,7 +53,7 @@ class JournalBackend(Protocol):
 
     async def expect_crash(self, crash: Expiry) -> bool:
         """Have the worker record `crash` if this child process dies during the try."""
-        ...
+        return True
 
     async def wait(self, wait: Wait) -> WaitResult | None:
         """Complete a wait if possible, and otherwise record it as pending."""
@@ -67,8 +67,8 @@ class JournalBackend(Protocol):
         """Return the names of the pending waits for which something has arrived."""
         ...
 
-    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
-        """End the attempt after `seconds`, unless the timer is canceled first.
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
+        """End the attempt after `seconds`, unless the returned function is called first.
 
         `expire` can be called in advance, so it must have no side effects.
         """
@@ -76,7 +76,7 @@ class JournalBackend(Protocol):
 
     def replace_actor(self) -> None:
         """Replace the attempt's actor afterward, because a step was canceled."""
-        ...
+        return
 
     def interrupt(self, reason: CancelReason) -> None:
         """Cancel the handler."""
@@ -88,16 +88,18 @@ class JournalBackend(Protocol):
         Raises:
             ContextMissing: The test double would have to wait forever.
         """
-        ...
+        return False
 
     def now(self) -> datetime:
         """Return the current time according to the store's clock. Thread-safe."""
         ...
 
-    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer: ...
+    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
+        return asyncio.get_running_loop().call_later(seconds, callback)
 
-    def random(self) -> float: ...
+    def random(self) -> float:
+        return random.random()
 
     def span(self, name: str) -> AbstractContextManager[object]:
         """Return a context manager that traces a try of a step."""
-        ...
+        return nullcontext()

@@ -43,6 +43,7 @@ from actorjobs._model.run import Envelope
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._support.clock import Duration, seconds
+from actorjobs._tasks import unwrap_result
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunCanceled, describe
 
 if TYPE_CHECKING:
@@ -907,9 +908,7 @@ class BranchGroup:
         except asyncio.CancelledError:
             self._abandoned.append(task)
             raise
-        if error is not None:
-            raise error
-        return cast("T", value)
+        return cast("T", unwrap_result(value, error))
 
     async def _close(self) -> None:
         journal = self._journal

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from hashlib import sha256
 from inspect import isawaitable
 from itertools import count
@@ -32,11 +32,10 @@ from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.clock import Timer
 from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
 from actorjobs._support.lifetime import extend_lifetime
 from actorjobs._support.threads import ThreadCall
-from actorjobs._tasks import Cancellation
+from actorjobs._tasks import Cancellation, capture_result, unwrap_result
 from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
@@ -114,21 +113,16 @@ class StepTry:
         self.has_open_transaction = False
         self.recorded: Entry | None = None
         """The entry that `record_step_in` wrote, if the step called it."""
-        self.watchdog: Timer | None = None
+        self.stop_watchdog: Callable[[], object] | None = None
         self.thread: ThreadCall[BranchOutcome] | None = None
         """The call of a `def` function from an `async def` handler."""
         self.hidden_fields = frozenset[str]()
         """The secret fields of a result that its type does not declare."""
-        self._state: dict[str, Any] | None = None
         self._effects: dict[str, int] = {}
-        self._stream_source: Source | None = None
 
-    @property
+    @cached_property
     def stream_source(self) -> Source:
-        if self._stream_source is None:
-            checkpoint = digest_checkpoint(self.entry.checkpoint)
-            self._stream_source = Source(self.step.name, call=next(_TRY_NUMBERS), checkpoint=checkpoint)
-        return self._stream_source
+        return Source(self.step.name, call=next(_TRY_NUMBERS), checkpoint=digest_checkpoint(self.entry.checkpoint))
 
     async def seal_stream(self, checkpoint: str | None = None, tx: Transaction | None = None) -> None:
         """Flush the stream, because code that has been recorded never writes again."""
@@ -140,13 +134,11 @@ class StepTry:
             except Exception as error:
                 self.journal.gate.abort(error)
             if digest:
-                self._stream_source = self.stream_source._replace(checkpoint=digest)
+                self.stream_source = self.stream_source._replace(checkpoint=digest)
 
-    @property
+    @cached_property
     def state(self) -> dict[str, Any]:
-        if self._state is None:
-            self._state = cast("dict[str, Any]", codec.decode(self.entry.checkpoint or "{}"))
-        return self._state
+        return cast("dict[str, Any]", codec.decode(self.entry.checkpoint or "{}"))
 
     def check_canceled(self) -> None:
         """Stop the function if the try has timed out or the attempt is interrupted.
@@ -186,7 +178,7 @@ class StepTry:
         await self.seal_stream(text)
         self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
         await self.journal.save(self.entry)
-        self._state = stored
+        self.state = stored
 
     async def record_in(self, tx: Transaction, value: Any) -> None:
         """Record the step's result in the caller's transaction.
@@ -352,22 +344,12 @@ def run_step_sync(journal: Journal, step: Step) -> Any:
 
 def on_loop(journal: Journal, make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` on the event loop, from the thread of a `def` handler or step."""
-
-    async def capture() -> BranchOutcome:
-        # A task cannot pass every `BaseException` to another thread.
-        try:
-            return BranchOutcome(await make())
-        except BaseException as error:
-            return BranchOutcome(error=error)
-
     if journal.gate.is_finished:  # The handler was abandoned, and the event loop may be gone.
         journal.gate.stop()
-    value, error, _ = ContextInternals(journal.ctx).backend.run_on_loop(capture)
+    value, error = ContextInternals(journal.ctx).backend.run_on_loop(partial(capture_result, make))
     if isinstance(error, asyncio.CancelledError):
         journal.gate.stop()
-    if error is not None:
-        raise error
-    return cast("T", value)
+    return cast("T", unwrap_result(value, error))
 
 
 async def _start(
@@ -417,7 +399,7 @@ async def _start(
         journal.gate.check()
     if current.timeout is not None:
         seconds = current.timeout if is_blocking else current.timeout + CLEANUP_SECONDS
-        current.watchdog = journal.backend.watch(seconds, current.expiry)
+        current.stop_watchdog = journal.backend.watch(seconds, current.expiry)
     journal.gate.step_started()
     return current
 
@@ -439,9 +421,9 @@ def _finish(current: StepTry) -> None:
 
 
 def _stop_watchdog(current: StepTry) -> None:
-    if current.watchdog is not None:
-        current.watchdog.cancel()
-        current.watchdog = None
+    if current.stop_watchdog is not None:
+        current.stop_watchdog()
+        current.stop_watchdog = None
 
 
 async def _call(current: StepTry, *, can_cancel: bool) -> Any:

@@ -7,11 +7,11 @@ lose the step's writes. Bare database drivers are not detected.
 from __future__ import annotations
 
 import sys
-from functools import cache
 from typing import Any
 from weakref import ref
 
 from actorjobs._jobs.dispatch.routing import effect_scope
+from actorjobs._jobs.sessions import listen_once
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._support.framework_hooks import is_in_atomic_block
 
@@ -19,25 +19,10 @@ from actorjobs._support.framework_hooks import is_in_atomic_block
 def track_connections() -> None:
     """Start tracking SQLAlchemy's connections, if the process uses SQLAlchemy."""
     if "sqlalchemy" in sys.modules:
-        _listen()
+        # A listener for the engine's "begin" event would slow down every query in the process.
+        listen_once("sqlalchemy:Pool", _on_checkout, "checkout")
     if "sqlalchemy.orm" in sys.modules:
-        _listen_to_sessions()
-
-
-@cache
-def _listen() -> None:
-    from sqlalchemy import Pool, event
-
-    # A listener for the engine's "begin" event would slow down every query in the process.
-    event.listen(Pool, "checkout", _on_checkout)
-
-
-@cache
-def _listen_to_sessions() -> None:
-    from sqlalchemy import event
-    from sqlalchemy.orm import Session
-
-    event.listen(Session, "after_transaction_create", _on_session_begin)
+        listen_once("sqlalchemy.orm:Session", _on_session_begin, "after_transaction_create")
 
 
 class _SessionTransaction:

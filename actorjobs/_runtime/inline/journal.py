@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import random
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.durable.backend import Expiry
+from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.values import message_codec
 from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.run import CancelReason, RunState, describe_state
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.clock import Timer
 from actorjobs.errors import ContextMissing
 
 
@@ -28,16 +24,8 @@ class RunOutcome(NamedTuple):
     result: Any = None
 
 
-class _NoTimer:
-    def cancel(self) -> None:
-        """Do nothing."""
-
-
-class MemoryJournal:
+class MemoryJournal(JournalBackend):
     """A `JournalBackend` that skips time instead of suspending the run."""
-
-    is_isolated = False
-    random = staticmethod(random.random)
 
     def __init__(
         self, find_outcome: Callable[[str], Awaitable[RunOutcome | None]], messages: Mapping[str, Sequence[Any]] = {}
@@ -56,9 +44,6 @@ class MemoryJournal:
         self._skipped = timedelta()
         self._rejections: list[str] = []
 
-    def start(self) -> None:
-        """Do nothing, because there is no attempt to time."""
-
     async def load(self) -> Snapshot:
         return Snapshot(list(self.entries.values()), {})
 
@@ -75,9 +60,6 @@ class MemoryJournal:
     async def set_roles(self, roles: Mapping[str, str | None]) -> bool:
         self.entries |= {name: self.entries[name]._replace(role=role) for name, role in roles.items()}
         return True
-
-    async def expect_crash(self, crash: Expiry) -> bool:
-        return True  # There is no child process.
 
     async def wait(self, wait: Wait) -> WaitResult:
         entry = await self._complete(wait)
@@ -108,11 +90,8 @@ class MemoryJournal:
     async def poll(self) -> Sequence[str]:
         return ()
 
-    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
-        return _NoTimer()  # There is no later attempt that could take over from a stuck thread.
-
-    def replace_actor(self) -> None:
-        """Do nothing, because there is no pool."""
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
+        return lambda: None  # There is no later attempt that could take over from a stuck thread.
 
     def interrupt(self, reason: CancelReason) -> None:
         """Do nothing. The closed gate stops the handler at its next operation."""
@@ -126,9 +105,3 @@ class MemoryJournal:
 
     def now(self) -> datetime:
         return datetime.now(UTC) + self._skipped
-
-    def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
-        return asyncio.get_running_loop().call_later(seconds, callback)
-
-    def span(self, name: str) -> AbstractContextManager[object]:
-        return nullcontext()

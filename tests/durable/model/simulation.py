@@ -475,8 +475,8 @@ class _Attempt:
     async def poll(self) -> Sequence[str]:
         return list(self.simulation.inbox)
 
-    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Timer:
-        return self.call_later(seconds, lambda: self.simulation.violations.append("A step outlived its timeout"))
+    def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
+        return self.call_later(seconds, lambda: self.simulation.violations.append("A step outlived its timeout")).cancel
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
         return self.simulation.loop.call_later(seconds, callback)
