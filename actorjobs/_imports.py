@@ -71,7 +71,10 @@ def preload(*names: str) -> None:
 
 
 def import_object(name: str) -> Any:
-    """Import and return the object named `module:qualname`.
+    """Import the object named `module:qualname`.
+
+    Returns:
+        The object.
 
     Raises:
         ImportError: The module cannot be imported.

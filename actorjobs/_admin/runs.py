@@ -559,7 +559,7 @@ class Runs:
             changes |= {"delay": seconds(delay, "delay"), "run_at": None}
         if payload is not None:
             definition = self._registry.jobs[original.job]
-            changes |= {"payload": definition.encode_payload(payload), "version": definition.version}
+            changes |= {"payload": definition.payload.encode(payload), "version": definition.version}
             changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in original.after)
         if reason is not None:
             changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}

@@ -2,35 +2,19 @@
 
 from __future__ import annotations
 
-from actorjobs._codec.error_info import (
-    clear_frames,
-    clip,
-    decode_error,
-    decode_frames,
-    encode_error,
-    truncate_error,
-    walk_exceptions,
-)
-from actorjobs._codec.fingerprint import error_group
-from actorjobs._codec.json_text import TypeCodec, decode, encode, encode_each, parse
-from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE, SizeLimits
-
-__all__ = [
-    "LIMITS",
-    "MAX_DEPTH",
-    "MAX_SIZE",
-    "SizeLimits",
-    "TypeCodec",
-    "clear_frames",
-    "clip",
-    "decode",
-    "decode_error",
-    "decode_frames",
-    "encode",
-    "encode_each",
-    "encode_error",
-    "error_group",
-    "parse",
-    "truncate_error",
-    "walk_exceptions",
-]
+from actorjobs._codec.error_info import clear_frames as clear_frames
+from actorjobs._codec.error_info import clip as clip
+from actorjobs._codec.error_info import decode_error as decode_error
+from actorjobs._codec.error_info import decode_frames as decode_frames
+from actorjobs._codec.error_info import encode_error as encode_error
+from actorjobs._codec.error_info import truncate_error as truncate_error
+from actorjobs._codec.error_info import walk_exceptions as walk_exceptions
+from actorjobs._codec.fingerprint import error_group as error_group
+from actorjobs._codec.json_text import TypeCodec as TypeCodec
+from actorjobs._codec.json_text import decode as decode
+from actorjobs._codec.json_text import encode as encode
+from actorjobs._codec.json_text import encode_each as encode_each
+from actorjobs._codec.json_text import parse as parse
+from actorjobs._codec.size_limits import LIMITS as LIMITS
+from actorjobs._codec.size_limits import MAX_DEPTH as MAX_DEPTH
+from actorjobs._codec.size_limits import MAX_SIZE as MAX_SIZE

@@ -137,7 +137,7 @@ class DispatchPipeline:
             tx = resolve_transaction(tx)
         commit = commit or partial(self._commit, tx=tx)
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
-        inspects_each = self._middleware or self._authorize or services.registry.reads_payloads or self._is_tracing
+        inspects_each = self._middleware or self._authorize or services.registry.partitions.has_any or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
             return await commit(map_envelopes(envelopes, self._complete))
         envelopes = list(envelopes)

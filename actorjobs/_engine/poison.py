@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
@@ -22,15 +22,23 @@ from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
 
-if TYPE_CHECKING:
-    from actorjobs._engine.fetcher import Load
-
 logger = logging.getLogger("actorjobs.worker")
 
 ISOLATION_SECONDS = 30.0
 """The limit on both the wait for other runs and the candidate's time alone."""
 TURN_SECONDS = 0.25
 """The pause between two candidates, in which every pool can claim ordinary runs."""
+
+
+class PoolLoad(Protocol):
+    """The part of a pool's `Load` that isolation reads and controls."""
+
+    is_claiming: bool
+    is_held: bool
+    changed: asyncio.Event
+
+    @property
+    def in_flight(self) -> int: ...
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -50,7 +58,7 @@ class PoisonCandidates:
         self._candidate: str | None = None
         self._lock = asyncio.Lock()
         self._timer: Timer | None = None
-        self.loads: list[Load] = []
+        self.loads: list[PoolLoad] = []
         self.changed = asyncio.Event()
         """The event to set after any change that may end a candidate's wait."""
 

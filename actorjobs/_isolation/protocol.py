@@ -11,7 +11,7 @@ from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._imports import import_object
 from actorjobs._isolation.bootstrap import exception_paths
-from actorjobs._isolation.messages import Message, ProtocolError
+from actorjobs._isolation.messages import Message, ProtocolError, from_json
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.lifecycle import AttemptResult, Suspension
@@ -102,18 +102,8 @@ def decode_result_message(message: Message) -> AttemptResult:
             value=value if outcome is Outcome.SUCCEEDED else None,
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
-            suspension=None if message["suspension"] is None else _decode_suspension(message["suspension"]),
+            suspension=None if message["suspension"] is None else from_json(Suspension, message["suspension"]),
             members=tuple(map(decode_result_message, message["members"])),
         )
     except (KeyError, TypeError, ValueError):
         raise ProtocolError("Received an invalid message.") from None
-
-
-def _decode_suspension(data: Mapping[str, Any]) -> Suspension:
-    return Suspension(
-        awaits=tuple(map(str, data["awaits"])),
-        knows_cancel=data["knows_cancel"] is True,
-        has_progressed=data["has_progressed"] is True,
-        payload=None if data["payload"] is None else str(data["payload"]),
-        version=int(data["version"]),
-    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -24,10 +24,10 @@ from actorjobs._jobs.options.spec import (
     Upcast,
     check_options,
 )
-from actorjobs._jobs.options.unique import check_unique_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry, override_retry
 from actorjobs._model.run import RAW_VERSION
+from actorjobs._support.validation import check_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
 if TYPE_CHECKING:
@@ -110,20 +110,6 @@ class Definition(JobSignature):
     def timeout_for(self, claim: Claim) -> float | None:
         """Return the timeout of a run, which its dispatch may have overridden."""
         return self.timeout if claim.timeout is None else claim.timeout
-
-    def encode_payload(self, value: object) -> Any:
-        """Validate a payload and convert it to a JSON value.
-
-        Args:
-            value: An instance of the payload model, or raw JSON data.
-
-        Returns:
-            The JSON value to store.
-
-        Raises:
-            PayloadInvalid: The value does not match the payload type.
-        """
-        return self.payload.encode(value)
 
     def decode_payload(
         self, json_text: str, constructor_args_json: str | None = None, *, version: int | None = None
@@ -307,12 +293,14 @@ def define(
     if name in aliases or len(set(aliases)) < len(aliases):
         raise InvalidOption("aliases must differ from the job's name and from each other.")
     if declared.get("unique") is not None and payload.fields is not None:
-        check_unique_fields(declared["unique"], [*payload.fields, *(constructor.fields if constructor else ())])
+        check_fields(
+            "unique", declared["unique"].by or (), [*payload.fields, *(constructor.fields if constructor else ())]
+        )
     if payload.fields is not None:
         limited = [field for limit in checked.get("limits", ()) for field in limit.fields]
-        _check_fields("limits", limited, {*payload.fields, "tenant"})
+        check_fields("limits", limited, {*payload.fields, "tenant"})
         for option in ("display_fields", "plaintext_fields"):
-            _check_fields(option, [path.partition(".")[0] for path in checked.get(option, ())], payload.fields)
+            check_fields(option, [path.partition(".")[0] for path in checked.get(option, ())], payload.fields)
     for option in ("deadline", "messages"):
         if checked.get(option) and not extra_fields.get("is_durable"):
             raise InvalidOption(
@@ -358,17 +346,7 @@ def _check_chunk(definition: Definition, chunk: object) -> None:
             "Move the arguments to the payload."
         )
     if definition.payload.fields is not None:
-        _check_fields("chunk", field_names(chunk.by), {*definition.payload.fields, "tenant"})
-
-
-def _check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:
-    """Raise `InvalidOption` if the option refers to an unknown payload field."""
-    unknown = set(referenced) - set(available)
-    if unknown:
-        raise InvalidOption(
-            f"{option} refers to an unknown field {min(unknown)!r}. "
-            f"Available fields: {', '.join(sorted(available)) or 'none'}."
-        )
+        check_fields("chunk", field_names(chunk.by), {*definition.payload.fields, "tenant"})
 
 
 def _replace_retries(options: dict[str, Any]) -> None:

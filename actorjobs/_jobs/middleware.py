@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from actorjobs._model.run import Accepted, Envelope, Observation
-from actorjobs._support.annotations import get_signature
+from actorjobs._support.annotations import get_signature, is_async
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
@@ -56,18 +55,13 @@ class Hooks:
     def __post_init__(self) -> None:
         for name in ("middleware", "dispatch_middleware"):
             for middleware in getattr(self, name):
-                if not _is_async(middleware) or not _accepts_two_arguments(middleware):
+                if not is_async(middleware) or not _accepts_two_arguments(middleware):
                     raise InvalidOption(
                         f"{name}= expects async functions with two parameters, "
                         "such as `async def middleware(ctx, call_next)`."
                     )
         if not all(callable(observer) for observer in self.observers):
             raise InvalidOption("observers= expects functions that take one argument, an Observation.")
-
-
-def _is_async(value: object) -> bool:
-    call = getattr(value, "__call__", None)  # noqa: B004 - Detects objects with an async __call__.
-    return inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(call)
 
 
 def _accepts_two_arguments(value: Any) -> bool:

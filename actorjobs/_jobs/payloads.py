@@ -60,7 +60,7 @@ class PartialPayloads:
     """
 
     def __init__(self, annotations: Mapping[str, Any], defaults: Mapping[str, Any], limit: int) -> None:
-        self._annotations = annotations
+        self.annotations = annotations
         self._limit = limit
         self._defaults = defaults
         self._codecs: dict[tuple[frozenset[str], bool], TypeCodec] = {}
@@ -83,18 +83,14 @@ class PartialPayloads:
 
     def list_missing(self, given: Collection[str]) -> tuple[str, ...]:
         """Return the names of the other fields, with the markers described in `encode`."""
-        missing = [name for name in self._annotations if name not in given]
+        missing = [name for name in self.annotations if name not in given]
         required = [name for name in missing if name not in self._defaults]
         names = [*required, *(name for name in missing if name not in required)]
-        if len(required) == 1 and _may_be_object(self._annotations[required[0]]):
+        if len(required) == 1 and _may_be_object(self.annotations[required[0]]):
             names[0] = f"*{required[0]}"
         if given and names and not required:
             names = ["", *names]
         return tuple(names)
-
-    def annotation(self, name: str) -> Any:
-        """Return the type of a field."""
-        return self._annotations[name]
 
     def defaults(self, names: Collection[str]) -> Any:
         """Return the defaults of the named fields as a JSON value."""
@@ -116,13 +112,13 @@ class PartialPayloads:
         return [name for name in values if before[name] != after[name]]
 
     def _codec(self, names: frozenset[str], *, allow_untyped: bool = False) -> TypeCodec:
-        unknown = sorted(names - self._annotations.keys())
+        unknown = sorted(names - self.annotations.keys())
         if unknown:
             raise PayloadInvalid(
-                f"The payload has no field {unknown[0]!r}. Available fields: {', '.join(self._annotations) or 'none'}."
+                f"The payload has no field {unknown[0]!r}. Available fields: {', '.join(self.annotations) or 'none'}."
             )
         if (names, allow_untyped) not in self._codecs:
-            record = cast("Any", TypedDict)("Fields", {name: self._annotations[name] for name in names})
+            record = cast("Any", TypedDict)("Fields", {name: self.annotations[name] for name in names})
             self._codecs[names, allow_untyped] = TypeCodec(
                 record, what="payload", limit=self._limit, allow_untyped=allow_untyped
             )

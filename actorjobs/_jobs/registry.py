@@ -76,11 +76,6 @@ class Registry:
             self.jobs[name] = definition
         self.queue_names = dict.fromkeys([*(job.queue for job in self.jobs.values()), *self._declared])
 
-    @property
-    def reads_payloads(self) -> bool:
-        """Whether `complete` may depend on the payload of an envelope."""
-        return self.partitions.has_any
-
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
         if self.defaults is not None:
@@ -135,7 +130,7 @@ class Registry:
     @property
     def definitions(self) -> tuple[Definition, ...]:
         """The registered jobs, without duplicates for aliases."""
-        return tuple({id(job): job for job in self.jobs.values()}.values())
+        return tuple(dict.fromkeys(self.jobs.values()))
 
     def decoder(self, job: str) -> Callable[[Any], Any]:
         """Return the job's result decoder. For an unknown job, it returns plain JSON."""
@@ -218,11 +213,7 @@ def _import_module(path: str) -> ModuleType:
 
 def _find_in_package(module: ModuleType) -> Iterable[Definition]:
     """Return the top-level jobs of a module and all of its submodules."""
-    return {
-        id(definition): definition
-        for submodule in with_submodules(module)
-        for definition in find_definitions(submodule)
-    }.values()
+    return dict.fromkeys(job for submodule in with_submodules(module) for job in find_definitions(submodule))
 
 
 def with_submodules(module: ModuleType) -> list[ModuleType]:

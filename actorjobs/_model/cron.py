@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import zoneinfo
+from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -87,7 +88,7 @@ class Cron:
         If a DST change repeats a time, that time fires only once. If the change skips a
         time, that time fires immediately after the change.
         """
-        for time in self._times_after(self._wall_clock(now)):
+        for time in CronSim(self._fields, self._wall_clock(now)):
             if (tick := self._first_instant(time)) > now:
                 yield tick
                 now = tick
@@ -110,7 +111,7 @@ class Cron:
             begin = change
             change = None
             offset = self._offset(begin)
-            for time in self._times_after((begin - _SECOND + offset).replace(tzinfo=None)):
+            for time in CronSim(self._fields, (begin - _SECOND + offset).replace(tzinfo=None)):
                 tick = time.replace(tzinfo=UTC) - offset
                 change = self._first_change(begin, tick)
                 if change is not None:
@@ -121,31 +122,23 @@ class Cron:
     def _first_change(self, begin: datetime, end: datetime) -> datetime | None:
         """Return the first instant in `(begin, end]` at which the UTC offset changes."""
         offset = self._offset(begin)
+
+        def has_changed(seconds: int) -> bool:
+            return self._offset(begin + seconds * _SECOND) != offset
+
         while begin < end:
             later = min(begin + _DAY, end)
             if self._offset(later) != offset:
-                while later - begin > _SECOND:
-                    middle = begin + (later - begin) // 2
-                    middle = middle.replace(microsecond=0)
-                    if self._offset(middle) == offset:
-                        begin = middle
-                    else:
-                        later = middle
-                return later
+                seconds = range((later - begin) // _SECOND)
+                return begin + _SECOND * bisect_left(seconds, True, key=has_changed)
             begin = later
         return None
-
-    def _times_after(self, time: datetime) -> Iterator[datetime]:
-        return CronSim(self._fields, time)
 
     def _wall_clock(self, instant: datetime) -> datetime:
         return instant.astimezone(self._zone).replace(tzinfo=None, fold=0)
 
     def _offset(self, instant: datetime) -> timedelta:
         return instant.astimezone(self._zone).utcoffset() or timedelta()
-
-    def __repr__(self) -> str:
-        return f"Cron({self.expression!r}, {self.tz!r})"
 
 
 def _normalize(expression: object) -> str:

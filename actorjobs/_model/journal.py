@@ -19,7 +19,6 @@ from actorjobs._model.run import ErrorInfo
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
-"""The reason of a `RunCanceled` that the job's deadline caused."""
 
 GENERATED_KEY = "dispatch("
 """The prefix of idempotency keys that the library generates, which searches skip."""

@@ -52,16 +52,6 @@ RESULT_REJECTED = "result rejected"
 """The `reason` of a run that succeeded but whose result could not be stored."""
 
 
-_TRANSITION_BY_OUTCOME = {
-    Outcome.SUCCEEDED: T.SUCCEED,
-    Outcome.CANCELED: T.CANCEL,
-    Outcome.SNOOZED: T.SNOOZE,
-    Outcome.SUSPENDED: T.SNOOZE,
-    Outcome.INTERRUPTED: T.RELEASE,
-}
-"""The transition for each outcome other than a failure, timeout, or lost attempt."""
-
-
 def advance(state: RunState, transition: Transition) -> RunState:
     """Return the state that follows `transition`.
 
@@ -163,52 +153,42 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
     Raises:
         RunStateConflict: The attempt is still running.
     """
+    failures = counters.failures
+    lost_attempts = max(counters.lost_attempts, int(result.is_suspect))
+    delay: float | None = None
+    reason = None
     match result.outcome:
-        case Outcome.LOST:
-            return _rescue(counters, result)
+        case Outcome.SUCCEEDED:
+            transition = T.SUCCEED
+            lost_attempts = 0
+            reason = None if result.error is None else RESULT_REJECTED
         case Outcome.FAILED | Outcome.TIMED_OUT:
-            return _fail(counters, result)
-        case Outcome.RUNNING:
-            raise RunStateConflict("Cannot settle an attempt that is still running.")
+            failures += result.counts
+            if result.permanent or (result.counts and failures >= counters.max_attempts):
+                transition = T.DEAD_LETTER
+                reason = "permanent" if result.permanent and not result.is_exhausted else "exhausted"
+            else:
+                transition = T.RETRY
+                delay = result.delay
+        case Outcome.LOST:
+            lost_attempts = counters.lost_attempts + result.counts
+            delay = delay_after_loss(lost_attempts) if result.counts else 0.0
+            transition = T.DEAD_LETTER if delay is None else T.RESCUE
+            reason = "poison" if delay is None else None
+        case Outcome.SNOOZED | Outcome.SUSPENDED:
+            transition = T.SNOOZE
+            delay = result.delay
+        case Outcome.CANCELED:
+            transition = T.CANCEL
+        case Outcome.INTERRUPTED:
+            transition = T.RELEASE
         case _:
-            transition = _TRANSITION_BY_OUTCOME[result.outcome]
-    return Decision(
-        transition=transition,
-        state=TABLE[S.RUNNING, transition],
-        delay=result.delay if transition is T.SNOOZE else 0.0,
-        failures=counters.failures,
-        lost_attempts=0 if transition is T.SUCCEED else max(counters.lost_attempts, int(result.is_suspect)),
-        reason=RESULT_REJECTED if transition is T.SUCCEED and result.error is not None else None,
-    )
-
-
-def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
-    failures = counters.failures + result.counts
-    exhausted = result.counts and failures >= counters.max_attempts
-    is_final = result.permanent or exhausted
-    transition = T.DEAD_LETTER if is_final else T.RETRY
-    reason: str | None = None
-    if is_final:
-        reason = "permanent" if result.permanent and not result.is_exhausted else "exhausted"
-    return Decision(
-        transition=transition,
-        state=TABLE[S.RUNNING, transition],
-        delay=0.0 if is_final else result.delay,
-        failures=failures,
-        lost_attempts=max(counters.lost_attempts, int(result.is_suspect)),
-        reason=reason,
-    )
-
-
-def _rescue(counters: AttemptCounters, result: AttemptResult) -> Decision:
-    lost_attempts = counters.lost_attempts + result.counts
-    delay = delay_after_loss(lost_attempts) if result.counts else 0.0
-    transition = T.DEAD_LETTER if delay is None else T.RESCUE
+            raise RunStateConflict("Cannot settle an attempt that is still running.")
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],
         delay=delay or 0.0,
-        failures=counters.failures,
+        failures=failures,
         lost_attempts=lost_attempts,
-        reason="poison" if delay is None else None,
+        reason=reason,
     )

@@ -371,12 +371,12 @@ def sole_error(error: BaseException) -> BaseException:
         The innermost wrapped exception, or `error` itself if it is not a group with a
         single member. A group with several members is never unwrapped.
     """
-    while len(members := _group_members(error)) == 1:
+    while len(members := group_members(error)) == 1:
         error = members[0]
     return error
 
 
-def _group_members(error: BaseException) -> tuple[BaseException, ...]:
+def group_members(error: BaseException) -> tuple[BaseException, ...]:
     if not isinstance(error, BaseExceptionGroup):
         return ()
     return cast("BaseExceptionGroup[BaseException]", error).exceptions

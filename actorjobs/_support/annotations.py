@@ -10,7 +10,8 @@ from __future__ import annotations
 import inspect
 import sys
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import typing_extensions
@@ -45,3 +46,15 @@ def resolve_alias(annotation: Any) -> Any:
     while isinstance(annotation, _ALIASES):
         annotation = annotation.__value__
     return annotation
+
+
+def unwrap_partial(work: Any) -> Any:
+    while isinstance(work, partial):
+        work = work.func
+    return work
+
+
+def is_async(work: Callable[..., Any]) -> bool:
+    """Return `True` if the callable is known to be a coroutine function."""
+    work = unwrap_partial(work)
+    return inspect.iscoroutinefunction(work) or inspect.iscoroutinefunction(getattr(work, "__call__", None))  # noqa: B004

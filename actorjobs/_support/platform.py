@@ -205,14 +205,6 @@ def create_deletable_file(path: Path) -> BinaryIO:
         return path.open("wb")
 
 
-def read_at(fd: int, size: int, offset: int) -> bytes:
-    """Read from a file without moving the position that it shares with a child."""
-    if sys.platform == "win32":
-        raise OSError(errno.ENOSYS, "Windows has no pread")
-    else:
-        return os.pread(fd, size, offset)
-
-
 def copy_owner(source: os.stat_result, target: str | int) -> None:
     """Give a file the group of another file and, as root, its owner too."""
     if sys.platform != "win32" and hasattr(os, "chown"):

@@ -7,6 +7,7 @@ may be secrets.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, cast, get_args
 
 from actorjobs._support.clock import is_between
@@ -44,6 +45,16 @@ def check_choice(value: object, name: str, choices: Any) -> Any:
         *others, last = map(repr, allowed)
         raise InvalidOption(f"Expected {name} to be {', '.join(others)} or {last}, got {describe(value)}.")
     return value
+
+
+def check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:
+    """Raise `InvalidOption` if the option refers to an unknown payload field."""
+    unknown = set(referenced) - set(available)
+    if unknown:
+        raise InvalidOption(
+            f"{option} refers to an unknown field {min(unknown)!r}. "
+            f"Available fields: {', '.join(sorted(available)) or 'none'}."
+        )
 
 
 def set_fields(target: object, **fields: object) -> None:

@@ -9,12 +9,11 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
-from actorjobs._compat.asyncio import get_loop_descriptors
+from actorjobs._compat.asyncio import find_running_loop, get_loop_descriptors
 from actorjobs._isolation.messages import HEADER, Message, decode_error, from_json, pack, read_size, unpack
-from actorjobs._jobs.dispatch.batch import Batch, BatchClient, Callbacks, MatchPrior
+from actorjobs._jobs.dispatch.batch import Batch, BatchClient, MatchPrior
 from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
@@ -161,10 +160,7 @@ class Pipe:
 
     @property
     def is_loop_thread(self) -> bool:
-        try:
-            return asyncio.get_running_loop() is self._loop
-        except RuntimeError:
-            return False
+        return find_running_loop() is self._loop
 
 
 class Requests:
@@ -324,17 +320,7 @@ class PipeBatches:
         page = await self._requests.request("page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor)
         return [from_json(Run, run) for run in page["runs"]], page["cursor"]
 
-    def _fill(
-        self,
-        name: str,
-        *,
-        key: str | None,
-        outer: Batch | None,
-        tenant: str | None,
-        then: Callbacks,
-        catch: Callbacks,
-        finally_: Callbacks,
-    ) -> AbstractAsyncContextManager[Batch]:
+    def _fill(self, name: str, **_options: object) -> NoReturn:
         raise InvalidOption(
             "A child process cannot create batches. Create the batch in a job that does not use isolation=."
         )

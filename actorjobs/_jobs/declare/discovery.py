@@ -30,7 +30,7 @@ def get_definition(job: Any) -> Definition:
 def find_definitions(module: ModuleType) -> list[Definition]:
     """Return a module's jobs in definition order, skipping abstract classes."""
     values = [value for value in vars(module).values() if _is_concrete(value)]
-    return list({id(definition): definition for definition in map(get_definition, values)}.values())
+    return list(dict.fromkeys(map(get_definition, values)))
 
 
 def _is_concrete(value: Any) -> bool:

@@ -58,12 +58,23 @@ def read_signature(function: Any, local_names: Mapping[str, Any], *, chunked: bo
     signature = get_signature(function)
     parameters = [_resolve_parameter(parameter, function, local_names) for parameter in signature.parameters.values()]
     _check_injection(function, parameters)
+    result = _resolve_result(signature, function, local_names)
     if chunked:
-        return _read_chunk(parameters, _resolve_result(signature, function, local_names))
-    models = [parameter for parameter in parameters if is_payload(parameter.annotation)]
-    if models:
-        return _read_payload(parameters, models[0], _resolve_result(signature, function, local_names))
-    return _read_parameters(parameters, _resolve_result(signature, function, local_names))
+        parameters[0] = _read_chunk_payload(parameters)
+        result = _read_chunk_result(result)
+    model = next((parameter for parameter in parameters if is_payload(parameter.annotation)), None)
+    context = next((parameter for parameter in parameters if is_context(parameter.annotation)), None)
+    if model is None:
+        _check_plain_parameters(parameters)
+    else:
+        _check_model_parameters(parameters, model)
+    return FunctionSignature(
+        payload=None if model is None else model.annotation,
+        parameters=tuple(parameter for parameter in parameters if parameter is not context),
+        context=context,
+        is_context_first=context is not None and context is parameters[0],
+        result=result,
+    )
 
 
 def is_payload(annotation: Any) -> bool:
@@ -189,29 +200,21 @@ def _resolve_result(signature: inspect.Signature, function: Any, local_names: Ma
     return types.NoneType if result in (None, NoReturn, Never) else result
 
 
-def _read_payload(parameters: list[Parameter], payload: Parameter, result: Any) -> FunctionSignature:
+def _check_model_parameters(parameters: list[Parameter], payload: Parameter) -> None:
     rest = [parameter for parameter in parameters if parameter is not payload]
     if any(not is_context(parameter.annotation) for parameter in rest) or len(rest) > 1:
         raise InvalidOption(f"A model cannot be combined with other parameters. {_SIGNATURE_HINT}")
     if any(parameter.kind is Parameter.KEYWORD_ONLY for parameter in parameters):
         raise InvalidOption("payload and ctx are passed by position, so they cannot be keyword-only.")
-    return FunctionSignature(
-        payload=payload.annotation,
-        parameters=(),
-        context=rest[0] if rest else None,
-        is_context_first=parameters[0] is not payload,
-        result=result,
-    )
 
 
-def _read_chunk(parameters: list[Parameter], result: Any) -> FunctionSignature:
+def _read_chunk_payload(parameters: list[Parameter]) -> Parameter:
     model = _item_type(parameters[0].annotation) if parameters else None
     if not is_payload(model):
         raise InvalidOption(
             "With chunk=, the first parameter must be a list of Pydantic models, as in (events: list[Event], ctx)."
         )
-    payload = parameters[0].replace(annotation=model)
-    return _read_payload([payload, *parameters[1:]], payload, _read_chunk_result(result))
+    return parameters[0].replace(annotation=model)
 
 
 def _read_chunk_result(annotation: Any) -> Any:
@@ -236,7 +239,7 @@ def _item_type(annotation: Any) -> Any:
     return resolve_alias(get_args(annotation)[0]) or types.NoneType
 
 
-def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignature:
+def _check_plain_parameters(parameters: list[Parameter]) -> None:
     takes_context = bool(parameters) and is_context(parameters[0].annotation)
     plain = parameters[1:] if takes_context else parameters
     if any(is_context(parameter.annotation) for parameter in plain):
@@ -248,13 +251,6 @@ def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignat
             raise InvalidOption(
                 f"Parameter {parameter.name!r} is positional-only, but arguments are passed by name. Remove the slash."
             )
-    return FunctionSignature(
-        payload=None,
-        parameters=tuple(plain),
-        context=parameters[0] if takes_context else None,
-        is_context_first=takes_context,
-        result=result,
-    )
 
 
 def get_type_arguments(cls: type, base: type) -> tuple[Any, ...]:
@@ -264,7 +260,7 @@ def get_type_arguments(cls: type, base: type) -> tuple[Any, ...]:
     type variables are returned unchanged. The tuple is empty if `base` is not
     subscripted.
     """
-    for parent in _bases(cls):
+    for parent in vars(cls).get("__orig_bases__", cls.__bases__):  # `types.get_original_bases` in Python 3.12.
         origin = get_origin(parent) or parent
         if origin is base:
             return get_args(parent)
@@ -272,12 +268,6 @@ def get_type_arguments(cls: type, base: type) -> tuple[Any, ...]:
             bindings = dict(zip(getattr(origin, "__parameters__", ()), get_args(parent), strict=False))
             return tuple(_substitute(argument, bindings) for argument in get_type_arguments(origin, base))
     return ()
-
-
-def _bases(cls: type) -> tuple[Any, ...]:
-    """Return the original bases, like `types.get_original_bases` in Python 3.12."""
-    bases: tuple[Any, ...] = cls.__dict__.get("__orig_bases__", cls.__bases__)
-    return bases
 
 
 def _substitute(argument: Any, bindings: dict[Any, Any]) -> Any:

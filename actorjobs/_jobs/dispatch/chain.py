@@ -114,7 +114,7 @@ def _input_types(result: Any, link: ChainLink[Any]) -> Iterator[tuple[Any, Any]]
             if name := marked_name.removeprefix("*"):
                 fallback = [result] if position == 0 else []
                 for written in field_types(result, name) or fallback:
-                    yield written, payload.partial.annotation(name)
+                    yield written, payload.partial.annotations[name]
 
 
 def chain(*links: *tuple[*tuple[ChainLink[Any], ...], ChainLink[R]]) -> Chain[R]:

@@ -297,11 +297,9 @@ def inherited_fields() -> dict[str, str]:
     return fields
 
 
-@contextmanager
-def dispatching_through(dispatcher: Dispatcher | None) -> Generator[None]:
+def dispatching_through(dispatcher: Dispatcher | None) -> AbstractContextManager[None]:
     """Send every dispatch in this block through `dispatcher`."""
-    with _override.bind(dispatcher):
-        yield
+    return _override.bind(dispatcher)
 
 
 @contextmanager

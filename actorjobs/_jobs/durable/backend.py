@@ -85,6 +85,9 @@ class JournalBackend(Protocol):
     def skip(self, seconds: float | None) -> bool:
         """Move time forward instead of suspending the run, if this is a test double.
 
+        Returns:
+            Whether the time has moved.
+
         Raises:
             ContextMissing: The test double would have to wait forever.
         """

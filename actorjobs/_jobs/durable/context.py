@@ -34,7 +34,7 @@ from actorjobs._jobs.durable.branches import Branch, BranchOutcome, Fork, discar
 from actorjobs._jobs.durable.journal import AwaitGuard, Journal, JournalOptions
 from actorjobs._jobs.durable.position import Placeholder
 from actorjobs._jobs.durable.steps import Step, StepTry, on_loop, run_step, run_step_sync
-from actorjobs._jobs.durable.values import is_async, message_codec, return_codec
+from actorjobs._jobs.durable.values import message_codec, return_codec
 from actorjobs._jobs.durable.waits import MessageSource, Received
 from actorjobs._jobs.options.spec import Options, check_options, check_text
 from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind
@@ -42,6 +42,7 @@ from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction, resolve_transaction
+from actorjobs._support.annotations import is_async
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import IdempotencyConflict, InvalidOption, RunCanceled, describe

@@ -24,7 +24,7 @@ from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Fai
 from actorjobs._jobs.durable.journal import DONE, FAILED, OPEN_TRANSACTION_ADVICE, PENDING, AwaitGuard, Journal
 from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
-from actorjobs._jobs.durable.values import decode_failure, encode_failure, encode_names, is_async
+from actorjobs._jobs.durable.values import decode_failure, encode_failure, encode_names
 from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY, Entry, StepKind, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
@@ -32,6 +32,7 @@ from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
+from actorjobs._support.annotations import is_async
 from actorjobs._support.framework_hooks import around_steps, around_threads, enter_hooks, find_test_thread
 from actorjobs._support.lifetime import extend_lifetime
 from actorjobs._support.threads import ThreadCall

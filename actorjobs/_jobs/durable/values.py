@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import lru_cache, partial
-from inspect import iscoroutinefunction, isfunction
+from functools import lru_cache
+from inspect import isfunction
 from types import FunctionType, SimpleNamespace
 from typing import Any, Self, get_origin, get_type_hints
 
@@ -16,7 +16,7 @@ from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import ErrorInfo
-from actorjobs._support.annotations import get_annotations
+from actorjobs._support.annotations import get_annotations, unwrap_partial
 from actorjobs.errors import InvalidOption, ResultInvalid, StepFailed
 
 
@@ -62,18 +62,6 @@ def describe_failure(entry: Entry) -> tuple[ErrorInfo, bool]:
     return error, bool(orjson.loads(entry.error or "")["is_exhausted"])
 
 
-def _unwrap_partial(work: Any) -> Any:
-    while isinstance(work, partial):
-        work = work.func
-    return work
-
-
-def is_async(work: Callable[..., Any]) -> bool:
-    """Return `True` if the callable is known to be a coroutine function."""
-    work = _unwrap_partial(work)
-    return iscoroutinefunction(work) or iscoroutinefunction(getattr(work, "__call__", None))  # noqa: B004
-
-
 _NO_OWNER: type = type(None)
 
 
@@ -81,7 +69,7 @@ def return_codec(work: Callable[..., Any]) -> codec.TypeCodec:
     """Return the codec for a function's return type."""
     if type(work) is FunctionType and "<" not in work.__qualname__:  # Every replayed step comes through here.
         return _cached_return_codec(work, _NO_OWNER)
-    work = _unwrap_partial(work)
+    work = unwrap_partial(work)
     function = getattr(work, "__func__", work)
     owner = getattr(work, "__self__", None)
     owner = owner if isinstance(owner, type) else type(owner)

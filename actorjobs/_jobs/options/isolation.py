@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_integer, set_fields
+from actorjobs._support.validation import check_choice, check_integer, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 MIB: Final = 1024 * 1024
@@ -76,8 +76,6 @@ class Process:
         Raises:
             InvalidOption: An argument has the wrong type or is out of range.
         """
-        if start_method not in ("auto", "spawn"):
-            raise InvalidOption(f"Expected start_method to be 'auto' or 'spawn', got {describe(start_method)}.")
         hint = "A child process uses about 160 MB before its first run."
         set_fields(
             self,
@@ -85,7 +83,7 @@ class Process:
             cpu=None if cpu is None else seconds(cpu, "cpu", positive=True),
             files=_check_limit(files, "files", low=32),
             recycle_after=_check_limit(recycle_after, "recycle_after", low=1),
-            start_method=start_method,
+            start_method=check_choice(start_method, "start_method", Literal["auto", "spawn"]),
         )
 
 

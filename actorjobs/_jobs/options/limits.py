@@ -69,9 +69,11 @@ class Limit:
         by = None if by is None else check_by(by)
         default_name = "/".join(field_names(by)) or getattr(by, "__name__", "")
         key_name = default_name if key is None else key
-        if by is not None or key is not None:
-            check_key(
-                key_name, hint=" A lambda has no name, so it needs an explicit key." if key_name == "<lambda>" else ""
+        is_valid = isinstance(cast("object", key_name), str) and _KEY.fullmatch(key_name)
+        if not is_valid and (by is not None or key is not None):
+            hint = " A lambda has no name, so it needs an explicit key." if key_name == "<lambda>" else ""
+            raise InvalidOption(
+                f"key= must be 1 to 40 letters, digits, or the characters _.:/-, as in key='crm-api'.{hint}"
             )
         set_fields(self, key=key_name or None, by=by)
 
@@ -92,13 +94,6 @@ def check_by(value: object, name: str = "by") -> By:
     if callable(value) or (names and all(isinstance(field, str) and field for field in names)):
         return cast("By", names) if is_list else cast("By", value)
     raise InvalidOption(f"{name}= must be a field name, 'tenant', a tuple of names, or a function of the payload.")
-
-
-def check_key(value: object, name: str = "key", *, hint: str = "") -> str:
-    """Validate the name of a limit."""
-    if isinstance(value, str) and _KEY.fullmatch(value):
-        return value
-    raise InvalidOption(f"{name}= must be 1 to 40 letters, digits, or the characters _.:/-, as in key='crm-api'.{hint}")
 
 
 def check_setting(key: object) -> str:

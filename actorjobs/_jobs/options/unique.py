@@ -16,7 +16,7 @@ import orjson
 from actorjobs._codec import decode, encode
 from actorjobs._model.run import Envelope
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_choice, set_fields
+from actorjobs._support.validation import check_choice, check_fields, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 While: TypeAlias = Literal["active", "queued"]
@@ -29,6 +29,7 @@ HASH_LENGTH: Final = 40
 
 _MAX_PERIOD: Final = 366 * 86400.0
 _MAX_FIELDS: Final = 20
+_FIELDS: Final = ("by", "while_", "period", "on_conflict", "max_wait")
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -117,8 +118,7 @@ class Unique:
             A JSON-compatible dictionary with one key per attribute.
         """
         by = None if self.by is None else list(self.by)
-        others = {name: getattr(self, name) for name in ("while_", "period", "on_conflict", "max_wait")}
-        return {"by": by, **others}
+        return {name: getattr(self, name) for name in _FIELDS} | {"by": by}
 
     @classmethod
     def from_json(cls, data: object) -> Unique:
@@ -139,22 +139,12 @@ class Unique:
         arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
         arguments.pop("defaults", None)  # Added for chain links with a partial payload.
         arguments.pop("optional", None)  # Added by `with_optional_fields`.
-        unknown = arguments.keys() - {"by", "while_", "period", "on_conflict", "max_wait"}
+        unknown = arguments.keys() - _FIELDS
         if unknown:
             raise InvalidOption(
-                f"unique has an unknown key {sorted(map(str, unknown))[0][:40]!a}. "
-                "Valid keys: by, while_, period, on_conflict, max_wait."
+                f"unique has an unknown key {sorted(map(str, unknown))[0][:40]!a}. Valid keys: {', '.join(_FIELDS)}."
             )
         return cls(arguments.pop("by", None), **arguments)
-
-
-def check_unique_fields(rule: Unique, available: Iterable[str]) -> None:
-    """Raise `InvalidOption` if `by` refers to a field that is not available."""
-    names = set(available)
-    for name in rule.by or ():
-        if name not in names:
-            listing = ", ".join(sorted(names)) or "none"
-            raise InvalidOption(f"unique refers to an unknown field {name!r}. Available fields: {listing}.")
 
 
 def digest_default(value: Any) -> str:
@@ -232,7 +222,7 @@ def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, 
         outer, _, inner = name.partition(".")
         if inner and isinstance(values.get(outer), dict) and inner in values[outer]:
             values.setdefault(name, values[outer][inner])
-    check_unique_fields(rule, values)
+    check_fields("unique", rule.by, values)
     return {name: values[name] for name in rule.by}
 
 

@@ -260,7 +260,7 @@ def _read_payload(definition: Definition | None, payload: Any, version: int, *, 
         return payload, _is_valid(definition, payload, version)
     payload = payload or codec.decode(normalize_empty_payload(definition, codec.encode(payload), is_raw=True))
     try:
-        return definition.encode_payload(payload), True
+        return definition.payload.encode(payload), True
     except PayloadInvalid:
         if _is_valid(definition, payload, RAW_VERSION):  # It is valid, but cannot be stored unchanged.
             raise

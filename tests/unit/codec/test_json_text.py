@@ -20,6 +20,7 @@ from pydantic import BaseModel, RootModel
 
 from actorjobs import _codec as codec
 from actorjobs._codec import LIMITS, MAX_DEPTH, MAX_SIZE
+from actorjobs._codec.size_limits import SizeLimits
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 
 SECRET = "s3cr3t-hunter2"
@@ -191,7 +192,7 @@ def test_size_is_limited_in_bytes() -> None:
 
 def test_default_size_limits() -> None:
     kib = 1024
-    assert codec.SizeLimits() == LIMITS
+    assert SizeLimits() == LIMITS
     assert (LIMITS.payload, LIMITS.result, LIMITS.checkpoint) == (256 * kib, 256 * kib, 256 * kib)
     assert (LIMITS.meta, LIMITS.constructor_args, LIMITS.progress_message) == (16 * kib, 16 * kib, kib)
     assert (LIMITS.error_message, LIMITS.error_stack) == (8 * kib, 32 * kib)

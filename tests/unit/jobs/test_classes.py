@@ -215,6 +215,7 @@ def test_discovery_skips_abstract_jobs() -> None:
         "app:inherited",
         "app:overriding",
         "backoff:job",
+        "articles:publish",
     ]
 
 
@@ -463,7 +464,7 @@ def test_class_payload_must_be_a_model(base: Any) -> None:
 
 
 def test_a_root_model_is_a_payload() -> None:
-    assert get_definition(make({}, Job[RootModel[list[int]], None])).encode_payload([1]) == [1]
+    assert get_definition(make({}, Job[RootModel[list[int]], None])).payload.encode([1]) == [1]
 
 
 def test_a_result_must_be_storable() -> None:
