@@ -466,7 +466,9 @@ def _join_path(root: str, path: str) -> str:
 def _load_templates() -> Environment:
     """Create the Jinja environment. Autoescaping keeps run data from becoming markup."""
     loader = FileSystemLoader(DIRECTORY / "templates")
-    environment = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True)
+    environment = Environment(
+        loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
     filters: dict[str, Any] = environment.filters
     filters.update(
         ago=_ago_filter,

@@ -58,7 +58,7 @@ async def test_viewer_sees_no_payloads_and_changes_nothing(shop: Shop) -> None:
     shop.as_user("bob")
     page = await shop.text(f"/runs/{run.id}")
     assert "ValueError" in page
-    assert not [fragment for fragment in ("order -1", "example.org", SECRET, "<button>Retry") if fragment in page]
+    assert not [fragment for fragment in ("order -1", "example.org", SECRET, "do-retry") if fragment in page]
     assert "order -1" not in await shop.text("/errors")
     for search in ("payload.id:-1", "example.org"):  # Search results would reveal payload contents.
         assert "payloads" in await shop.text("/runs", 403, q=search)

@@ -135,7 +135,7 @@ async def test_message_can_be_sent_from_the_run_page(shop: Shop) -> None:
     page = await shop.text(f"/runs/{run.id}")
     assert 'Waiting for "approval"' in unescape(page)
     assert "It has been waiting for the message" in page
-    assert 'Send "approval"' in page
+    assert "Send &#34;approval&#34;" in page
     await shop.post(f"/runs/{run.id}/messages", name="approval", value="true")
     await run.result(timeout=60)
     assert 'Send "approval"' not in await shop.text(f"/runs/{run.id}")
@@ -256,7 +256,7 @@ async def test_text_search_counts_runs_if_all_fit_on_the_page(shop: Shop) -> Non
     for number in (1042, 1043, -1042):
         await shop.finished_run(number)
     text = await shop.text("/runs", q="order 1042")
-    states = re.sub(r"<[^>]+>| ", "", text[text.index('<ul class="states"') :].partition("</ul>")[0])
+    states = re.sub(r"<[^>]+>|\s", "", text[text.index('<ul class="states"') :].partition("</ul>")[0])
     assert states == "All2deadletter1succeeded1"
 
 

@@ -38,6 +38,7 @@ async def test_timeline_shows_the_step_that_failed(tmp_path: Path) -> None:
         run = await fulfill.dispatch(Part(part=39, of=240))
         await runtime.runs.wait(run.id, 60)
         text = (await browser.get(f"/runs/{run.id}")).text
-    lines = re.findall(r'<li class="(\w+) deep-1">.*?<span>(\w+)</span>(?: <span class="hint">(\w+)<)?', text)
+    pattern = r'<li class="(\w+) deep-1">.*?<span>(\w+)</span>\s*(?:<span class="hint">(\w+)<)?'
+    lines = re.findall(pattern, text, re.DOTALL)
     assert lines == [("good", "charge", ""), ("bad", "parcel", "TimeoutError")]
     assert '<span class="key">part</span> 39 of 240<' in text

@@ -5,7 +5,9 @@ const $ = (query) => document.querySelector(query);
 const $$ = (query) => [...document.querySelectorAll(query)];
 const root = document.documentElement;
 const getCookie = (name) => document.cookie.match(new RegExp(`(?:^|; )actorjobs_${name}=([^;]*)`))?.[1];
-const setCookie = (name, value) => { document.cookie = `actorjobs_${name}=${value}; path=/; max-age=31536000; samesite=strict`; };
+const setCookie = (name, value) => {
+  document.cookie = `actorjobs_${name}=${value}; path=/; max-age=31536000; samesite=strict`;
+};
 
 // The server formats all times in the browser's time zone.
 const zone = encodeURIComponent(Intl.DateTimeFormat().resolvedOptions().timeZone);
@@ -22,11 +24,14 @@ let stream = null;
 let timer = null;
 let lastContact = Date.now();
 
-function refresh() { $("#main").dispatchEvent(new Event("refresh")); }
+function refresh() {
+  $("#main").dispatchEvent(new Event("refresh"));
+}
 
 // A refresh must not disturb a selection, an open menu, typed text or a chart readout.
-const isBusy = () => $("#main [name=id]:checked, #main [popover]:popover-open, #main details[open][name], #minute:not(:empty)") !== null
-  || $$("#main input:not([type=checkbox]), #main textarea").some((input) => input.value !== input.defaultValue);
+const isBusy = () =>
+  $("#main [name=id]:checked, #main [popover]:popover-open, #main details[open][name], #minute:not(:empty)") !== null ||
+  $$("#main input:not([type=checkbox]), #main textarea").some((input) => input.value !== input.defaultValue);
 
 function scheduleRefresh() {
   timer ??= setTimeout(() => {
@@ -42,9 +47,16 @@ function syncStream() {
   const shouldConnect = isEnabled && $("#main").hasAttribute("hx-get") && !document.hidden;
   if (shouldConnect && !stream) {
     stream = new EventSource(document.body.dataset.live);
-    stream.addEventListener("open", () => { lastContact = Date.now(); scheduleRefresh(); }); // Changes may have been missed.
-    stream.addEventListener("changed", () => { lastContact = Date.now(); scheduleRefresh(); });
-    stream.addEventListener("error", () => setTimeout(scheduleRefresh, REFRESH_DELAY_MS)); // A refresh reveals the cause.
+    stream.addEventListener("open", () => {
+      lastContact = Date.now();
+      scheduleRefresh(); // Changes may have been missed.
+    });
+    stream.addEventListener("changed", () => {
+      lastContact = Date.now();
+      scheduleRefresh();
+    });
+    // A refresh reveals the cause.
+    stream.addEventListener("error", () => setTimeout(scheduleRefresh, REFRESH_DELAY_MS));
   } else if (!shouldConnect) {
     stream?.close();
     stream = null;
@@ -54,9 +66,13 @@ function syncStream() {
 // Mark the page as stale, so that old data is not mistaken for current data.
 function showConnectionStatus(status) {
   const since = new Date(lastContact).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-  $("#connection-status").replaceChildren(status === "signed out"
-    ? Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" })
-    : status ? `Disconnected since ${since}` : "");
+  $("#connection-status").replaceChildren(
+    status === "signed out"
+      ? Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" })
+      : status
+        ? `Disconnected since ${since}`
+        : "",
+  );
   document.body.classList.toggle("stale", Boolean(status));
   if (status === "offline") setTimeout(scheduleRefresh, REFRESH_DELAY_MS);
 }
@@ -69,12 +85,19 @@ document.addEventListener("htmx:after:request", (event) => {
   showConnectionStatus(isPage ? "" : [200, 401, 403].includes(response.status) ? "signed out" : "offline");
 });
 document.addEventListener("htmx:error", () => showConnectionStatus("offline"));
-setInterval(() => { if (stream && Date.now() - lastContact > MAX_SILENCE_MS) refresh(); }, MAX_SILENCE_MS);
+setInterval(() => {
+  if (stream && Date.now() - lastContact > MAX_SILENCE_MS) refresh();
+}, MAX_SILENCE_MS);
 
-const toggleLive = () => { setCookie("live", getCookie("live") === "off" ? "on" : "off"); syncStream(); };
+const toggleLive = () => {
+  setCookie("live", getCookie("live") === "off" ? "on" : "off");
+  syncStream();
+};
 
 function toggleTheme() {
-  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  const isDark = root.dataset.theme
+    ? root.dataset.theme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
   root.dataset.theme = isDark ? "light" : "dark";
   setCookie("theme", root.dataset.theme);
 }
@@ -92,7 +115,10 @@ function updateSelection() {
 }
 
 document.addEventListener("change", (event) => {
-  if (event.target.id === "select-all") $$("[name=id]").forEach((checkbox) => { checkbox.checked = event.target.checked; });
+  if (event.target.id === "select-all")
+    $$("[name=id]").forEach((checkbox) => {
+      checkbox.checked = event.target.checked;
+    });
   updateSelection();
 });
 document.addEventListener("reset", () => setTimeout(updateSelection));
@@ -108,13 +134,16 @@ function moveFocus(step) {
 }
 
 const shortcuts = {
-  "/": () => { $("#q").focus(); $("#q").select(); },
-  "j": () => moveFocus(1),
-  "k": () => moveFocus(-1),
-  "x": () => focusedRow()?.querySelector("[name=id]")?.click(),
-  "l": toggleLive,
+  "/": () => {
+    $("#q").focus();
+    $("#q").select();
+  },
+  j: () => moveFocus(1),
+  k: () => moveFocus(-1),
+  x: () => focusedRow()?.querySelector("[name=id]")?.click(),
+  l: toggleLive,
   "?": () => $("#keys").showPopover(),
-  "Escape": () => $(".list")?.reset(),
+  Escape: () => $(".list")?.reset(),
 };
 
 document.addEventListener("keydown", (event) => {
@@ -122,7 +151,10 @@ document.addEventListener("keydown", (event) => {
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
   const button = $$("[data-key]").find((element) => element.dataset.key === event.key && element.checkVisibility());
   const handler = button ? () => button.click() : shortcuts[event.key];
-  if (handler) { event.preventDefault(); handler(); }
+  if (handler) {
+    event.preventDefault();
+    handler();
+  }
 });
 
 // --- Chart readout: the values of the minute under the pointer or selected with the arrow keys ---
@@ -143,7 +175,8 @@ function showReadout(chart, at) {
 document.addEventListener("pointermove", (event) => {
   const chart = event.target.closest?.(".hour");
   const box = chart?.querySelector(".plot").getBoundingClientRect();
-  if (chart) showReadout(chart, Math.floor((event.clientX - box.left) / box.width * chart.dataset.good.split(" ").length));
+  if (chart)
+    showReadout(chart, Math.floor(((event.clientX - box.left) / box.width) * chart.dataset.good.split(" ").length));
   else if ($("#minute")?.textContent && !document.activeElement.matches(".hour")) showReadout($(".hour"), -1);
 });
 document.addEventListener("keydown", (event) => {
@@ -155,11 +188,16 @@ document.addEventListener("keydown", (event) => {
 document.addEventListener("focusin", (event) => {
   if ($("#reading")) $("#reading").ariaLive = event.target.matches(".hour") ? "polite" : "off";
 });
-document.addEventListener("focusout", (event) => { if (event.target.matches(".hour")) showReadout(event.target, -1); });
+document.addEventListener("focusout", (event) => {
+  if (event.target.matches(".hour")) showReadout(event.target, -1);
+});
 
 // The Clipboard API is available only in secure contexts (HTTPS or localhost).
 function copy(text) {
-  if (navigator.clipboard) { navigator.clipboard.writeText(text); return; }
+  if (navigator.clipboard) {
+    navigator.clipboard.writeText(text);
+    return;
+  }
   const box = Object.assign(document.createElement("textarea"), { value: text });
   document.body.append(box);
   box.select();
@@ -168,13 +206,18 @@ function copy(text) {
 }
 
 document.addEventListener("click", (event) => {
-  $$("details[name][open]").forEach((menu) => { menu.open = menu.contains(event.target); });
+  $$("details[name][open]").forEach((menu) => {
+    menu.open = menu.contains(event.target);
+  });
   const source = event.target.closest("[data-copy]")?.dataset.copy;
   if (source) copy(document.getElementById(source).textContent);
 });
 document.addEventListener("visibilitychange", syncStream);
 document.addEventListener("htmx:after:swap", updateSelection);
-for (const [id, handler] of [["live", toggleLive], ["theme", toggleTheme]]) {
+for (const [id, handler] of [
+  ["live", toggleLive],
+  ["theme", toggleTheme],
+]) {
   $(`#${id}`).hidden = false;
   $(`#${id}`).addEventListener("click", handler);
 }
