@@ -135,10 +135,10 @@ async def test_message_can_be_sent_from_the_run_page(shop: Shop) -> None:
     page = await shop.text(f"/runs/{run.id}")
     assert 'Waiting for "approval"' in unescape(page)
     assert "It has been waiting for the message" in page
-    assert "Send &#34;approval&#34;" in page
+    assert 'Send "approval"' in unescape(page)
     await shop.post(f"/runs/{run.id}/messages", name="approval", value="true")
     await run.result(timeout=60)
-    assert 'Send "approval"' not in await shop.text(f"/runs/{run.id}")
+    assert 'Send "approval"' not in unescape(await shop.text(f"/runs/{run.id}"))
     assert "message approval to run" in await shop.text("/audit")
 
 
