@@ -273,16 +273,8 @@ async def test_finds_exports_and_erases_everywhere_on_sqlite(
     await assert_erases_everywhere(runs_url, caplog)
 
 
-async def test_finds_exports_and_erases_everywhere_on_postgres(
-    postgres_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await assert_erases_everywhere(postgres_url, caplog)
-
-
-async def test_finds_exports_and_erases_everywhere_on_mariadb_and_mysql(
-    mariadb_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await assert_erases_everywhere(mariadb_url, caplog)
+async def test_finds_exports_and_erases_everywhere_on_servers(any_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    await assert_erases_everywhere(any_url, caplog)
 
 
 @pytest.mark.parametrize("is_key", [False, True])

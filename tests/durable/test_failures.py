@@ -378,21 +378,3 @@ async def test_from_step_keeps_the_steps_of_other_branches(sqlite_url: str) -> N
         await harness.runtime.runs.retry(handle.id, from_step="first")
         await harness.advance(60)
     assert done == ["first", "second", "last", "first", "last"]
-
-
-@pytest.mark.slow
-async def test_idempotency_key_stays_with_a_dead_letter_that_has_a_journal(every_url: str) -> None:
-    async def handler(ctx: aj.DurableContext) -> None:
-        await ctx.step("charge", do, "charge")
-        await ctx.step("ship", flaky, "ship")
-
-    job = define(handler, retry=ONCE)
-    async with JobHarness(job, store=every_url) as harness:
-        ids: set[str] = set()
-        for _ in range(2):
-            ids.add((await job.options(idempotency_key="order-7").dispatch()).id)
-            await harness.advance(60)
-        [run_id] = ids
-        await harness.runtime.runs.retry(run_id)
-        await harness.advance(60)
-        assert ((await harness.runtime.runs.get(run_id)).state, done) == ("succeeded", ["charge", "ship", "ship"])

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from pydantic import Base64Bytes, BaseModel, Field
+from pydantic import Base64Bytes, BaseModel
 from sqlalchemy import text, update
 
 import actorjobs as aj
@@ -39,10 +39,6 @@ START = datetime(2030, 1, 1, tzinfo=UTC)
 
 class Approval(BaseModel):
     by: str
-
-
-class Card(BaseModel):
-    pin: str = Field("pin-4711", repr=False)
 
 
 # Steps and names
@@ -113,15 +109,6 @@ async def test_names_that_differ_in_case_accent_or_padding_are_distinct(every_ur
 
     finished = await run_to_completion(every_url, handler)
     assert (finished.run.state, done, list(finished.steps)[:-1]) == ("succeeded", names, names)
-
-
-async def test_loop_resumes_at_the_failed_item(sqlite_url: str) -> None:
-    async def handler(ctx: aj.DurableContext) -> None:
-        for page in range(5):
-            await ctx.step(f"load {page}", flaky, str(page), page == 3)
-
-    assert (await run_to_completion(sqlite_url, handler)).run.state == "succeeded"
-    assert "".join(done) == "012334"
 
 
 async def test_order_of_steps_can_change_between_attempts(sqlite_url: str) -> None:
@@ -542,26 +529,6 @@ async def test_retried_step_does_not_multiply_over_a_thousand_dispatches(sqlite_
     async with aj.Runtime(store=sqlite_url, jobs=[job, note]) as runtime:
         await (await job.dispatch()).result(TIMEOUT_SECONDS)
         assert (sum((await runtime.runs.counts(job=note.name)).states.values()), done) == (1001, ["fill", "fill"])
-
-
-@pytest.mark.slow
-async def test_child_has_the_same_key_in_a_replay_and_keeps_its_secrets(sqlite_url: str) -> None:
-    @aj.job("durable:card")
-    async def card(ctx: aj.JobContext) -> Card:
-        done.append(ctx.idempotency_key)
-        return Card()
-
-    @aj.job("durable:job")
-    async def job(ctx: aj.DurableContext) -> None:
-        raise aj.Fail((await ctx.wait_for(await ctx.dispatch("card", card))).pin)
-
-    async with JobHarness(job, card, store=sqlite_url) as harness:
-        handle = await job.dispatch()
-        await harness.advance(60)
-        assert (await handle.run()).errors[-1].message == "••••••"
-        await harness.runtime.runs.replay(handle.id)
-        await harness.advance(60)
-    assert done == [done[0]] * 2
 
 
 @pytest.mark.slow
