@@ -428,7 +428,7 @@ async def test_context_variables_do_not_leak_from_run_to_run(make_runtime: MakeR
     async with make_runtime(leak, queues={"one": 1}):
         handles = [await leak.dispatch(Work(what=str(n)), tenant=f"t{n}") for n in range(5)]
         assert [await handle.result(timeout=60) for handle in handles] == ["clean"] * 5
-    assert aj.current_tenant() is None
+    assert (leaky.get(), aj.current_tenant()) == ("clean", None)
 
 
 @pytest.mark.slow
@@ -444,7 +444,9 @@ async def test_tenants_stay_isolated_across_interleaved_runs(make_runtime: MakeR
             if aj.current_tenant() != payload.root:
                 mismatches.append(payload.root)
 
-        await asyncio.gather(check_tenant(), asyncio.create_task(check_tenant()), asyncio.to_thread(aj.current_tenant))
+        await asyncio.gather(check_tenant(), asyncio.create_task(check_tenant()))
+        if await asyncio.to_thread(aj.current_tenant) != payload.root:
+            mismatches.append(payload.root)
 
     async with make_runtime(check, queues={"default": 50}) as runtime:
         envelopes = [check.envelope(Names(f"t{n % 7}"), tenant=f"t{n % 7}") for n in range(1000)]

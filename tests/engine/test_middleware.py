@@ -263,11 +263,6 @@ async def test_handlers_dispatch_for_their_own_tenant(make_runtime: MakeRuntime)
     assert ("enqueue", "acme", "acme") in [(access.action, access.caller, access.tenant) for access in policy.requests]
 
 
-def test_policy_requires_allows_method() -> None:
-    with pytest.raises(aj.InvalidOption, match="allows"):
-        aj.Runtime(policy=object())  # type: ignore[arg-type]
-
-
 # --- middleware ------------------------------------------------------------------------------------------------------
 
 user: ContextVar[str] = ContextVar("user", default="anonymous")

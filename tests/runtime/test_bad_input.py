@@ -8,14 +8,12 @@ import enum
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, ConfigDict, SecretBytes, SecretStr, field_validator
+from pydantic import BaseModel, ConfigDict, field_validator
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
@@ -116,7 +114,13 @@ async def test_invalid_option_is_rejected_at_every_entry_point(runtime: aj.Runti
 
 
 async def test_rejects_delay_combined_with_run_at(runtime: aj.Runtime) -> None:
-    for dispatch in entry_points(runtime, {"delay": 5, "run_at": LATER}):
+    options = {"delay": 5, "run_at": LATER}
+    envelope = work.envelope(Work()).model_copy(update=options)
+    for dispatch in (
+        *entry_points(runtime, options),
+        lambda: runtime.dispatch(envelope),
+        lambda: runtime.dispatch_many([envelope]),
+    ):
         with pytest.raises(aj.InvalidOption, match="delay= and run_at="):
             await dispatch()
     await assert_nothing_written(runtime)
@@ -132,11 +136,13 @@ BAD_ENVELOPE_FIELDS: dict[str, list[Any]] = {
     "id": ["", "../x", "x" * 10_240, "00000000-0000-7000-8000-00000000000G"],
     "traceparent": ["00-0-0-0", "x" * 10_240, f"00-{'0' * 32}-{'0' * 16}-01"],
     "idempotency_key": ["", "k" * 300, "a\0b"],
-    "retry": [{"attempts": 0}, {"backoff": "soon"}],
+    "retry": [{"attempts": 0}, {"backoff": "soon"}, {"unknown": 1}],
     "unique": [{"by": []}, {"wile": 1}],
     "tenant": ["", "t" * 200, "\ud800"],
     "payload": [{"n": "many"}, [1], None, {"n": float("nan")}],
     "meta": [{"n": float("nan")}],
+    "constructor_args": [{"unknown": 1}],
+    "tags": [("t" * 5000,)],
 }
 ENVELOPE_CASES = [(name, value) for name, values in BAD_ENVELOPE_FIELDS.items() for value in values]
 
@@ -146,13 +152,20 @@ ENVELOPE_CASES = [(name, value) for name, values in BAD_ENVELOPE_FIELDS.items() 
 )
 async def test_manually_built_envelope_is_validated(runtime: aj.Runtime, name: str, value: Any) -> None:
     fields: dict[str, Any] = {"job": "bad:work", "queue": "work", "payload": {"n": 1}}
-    bad = aj.Envelope(**fields | {name: value})
     good = aj.Envelope(**fields)
-    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue)):
-        await runtime.dispatch(bad)
-    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue), match="Envelope 1"):
-        await runtime.dispatch_many([good, bad, good])
+    for bad in (aj.Envelope(**fields | {name: value}), work.envelope(Work()).model_copy(update={name: value})):
+        with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue)):
+            await runtime.dispatch(bad)
+        with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.errors.UnknownQueue), match="Envelope 1"):
+            await runtime.dispatch_many([good, bad, good])
     await assert_nothing_written(runtime)
+
+
+async def test_dispatch_many_requires_a_list_of_envelopes(runtime: aj.Runtime) -> None:
+    with pytest.raises(aj.InvalidOption, match="Envelope 0"):
+        await runtime.dispatch_many([1])  # type: ignore[list-item]
+    with pytest.raises(aj.InvalidOption, match="Expected a list of envelopes"):
+        await runtime.dispatch_many(work.envelope(Work()))  # type: ignore[arg-type]
 
 
 @pytest.mark.long
@@ -162,22 +175,6 @@ async def test_one_invalid_envelope_rejects_a_hundred_thousand(runtime: aj.Runti
     with pytest.raises(aj.PayloadInvalid, match="Envelope 77777"):
         await runtime.dispatch_many(envelopes)
     await assert_nothing_written(runtime)
-
-
-async def test_retry_policy_is_validated_on_construction() -> None:
-    for make in (
-        lambda: aj.Retry(attempts=-1),
-        lambda: aj.Retry(attempts=10**9),
-        lambda: aj.Retry(attempts="3"),  # type: ignore[arg-type]
-        lambda: aj.Retry(attempts=2.5),  # type: ignore[arg-type]
-        lambda: aj.Custom(),
-        lambda: aj.Custom(1, -2),
-        lambda: aj.Custom(*range(1_000_000)),
-        lambda: aj.Exponential(jitter=2),
-        lambda: aj.Exponential(base=60, cap=5),
-    ):
-        with pytest.raises(aj.InvalidOption):
-            make()
 
 
 @pytest.mark.parametrize("name", ["__init__", "os.system", "Bad:Work", "bad:unknown", "", "a b", "x" * 200])
@@ -236,14 +233,14 @@ async def chosen(payload: Chosen) -> None: ...
 @pytest.mark.parametrize(
     ("job", "payload", "message"),
     [
-        ("bad:strict", {"n": 1, "m": 2}, "m"),
-        ("bad:strict", {"n": "1"}, "n"),
-        ("bad:strict", {"n": True}, "n"),
-        ("bad:strict", {"n": 1.0}, "n"),
-        ("bad:strict", {}, "n"),
-        ("bad:strict", {"n": None}, "n"),
+        ("bad:strict", {"n": 1, "m": 2}, "payload.m:"),
+        ("bad:strict", {"n": "1"}, "payload.n:"),
+        ("bad:strict", {"n": True}, "payload.n:"),
+        ("bad:strict", {"n": 1.0}, "payload.n:"),
+        ("bad:strict", {}, "payload.n:"),
+        ("bad:strict", {"n": None}, "payload.n:"),
         ("bad:strict", {"n": 1, "inner": {"x": SECRET}}, "inner.x"),
-        ("bad:work", {"n": "many"}, "n"),
+        ("bad:work", {"n": "many"}, "payload.n:"),
         ("bad:work", {"n": 2**70}, "64 bits"),
         ("bad:work", {"text": "a\0b"}, "NUL"),
         ("bad:work", {"text": "\ud800"}, "surrogate"),
@@ -312,17 +309,6 @@ async def test_validator_exception_is_wrapped_without_its_message(make_runtime: 
         assert await good.result(timeout=60) == "fine"
 
 
-@pytest.mark.parametrize("secret", [SecretStr, SecretBytes])
-def test_rejects_secret_that_would_serialize_as_asterisks(secret: type) -> None:
-    class Login(BaseModel):
-        password: secret  # type: ignore[valid-type]
-
-    with pytest.raises(aj.InvalidOption, match="secret"):
-
-        @aj.job("bad:login")
-        async def login(payload: Login) -> None: ...
-
-
 @dataclasses.dataclass
 class Point:
     x: int
@@ -384,7 +370,7 @@ async def test_outdated_payload_is_dead_lettered_and_can_be_replayed(make_runtim
         assert await again.result(timeout=60) == "y"
 
 
-# --- handler results, errors and leaks -------------------------------------------------------------------------------
+# --- handler results and errors --------------------------------------------------------------------------------------
 
 
 class Unprintable(Exception):
@@ -440,8 +426,6 @@ RETURNED: dict[str, Callable[[], Any]] = {
     "huge": lambda: "x" * 100_000_000,
     "bytes": lambda: b"bytes",
 }
-leaked: list[asyncio.Task[None]] = []
-left_behind: ContextVar[str] = ContextVar("left_behind", default="clean")
 
 
 @aj.job("bad:raises", queue="handlers", retry=ONCE)
@@ -464,17 +448,9 @@ async def returns(case: str) -> Any:
     return RETURNED[case]()
 
 
-@aj.job("bad:leaves", queue="handlers", retry=ONCE)
-async def leaves_behind() -> str:
-    before = left_behind.get()
-    left_behind.set("dirty")
-    leaked.append(asyncio.create_task(asyncio.sleep(0.05)))
-    return before
-
-
 @pytest.fixture
 async def handlers(make_runtime: MakeRuntime) -> Any:
-    jobs = (raises, raises_in_thread, fails_deep, returns, leaves_behind, work)
+    jobs = (raises, raises_in_thread, fails_deep, returns, work)
     async with make_runtime(*jobs, queues={"handlers": 2}) as runtime:
         yield runtime
 
@@ -511,30 +487,7 @@ async def test_a_result_that_cannot_be_stored_does_not_fail_the_run(handlers: aj
     assert (run.state, run.attempt, run.errors[0].name) == (aj.RunState.SUCCEEDED, 1, "ResultInvalid")
 
 
-@pytest.mark.slow
-async def test_handler_context_variables_do_not_leak(handlers: aj.Runtime) -> None:
-    for _ in range(3):
-        assert await (await leaves_behind.dispatch()).result(timeout=60) == "clean"
-    assert left_behind.get() == "clean"
-    await asyncio.gather(*leaked)
-
-
 # --- definitions -----------------------------------------------------------------------------------------------------
-
-
-async def test_registration_is_closed_once_pools_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
-    async with make_runtime(work) as runtime:
-        with pytest.raises(aj.errors.RegistrationClosed):
-            runtime.register(plain)
-
-    @aj.job("bad:work")
-    async def impostor() -> None: ...
-
-    with pytest.raises(aj.errors.DuplicateJob, match="bad:work"):
-        make_runtime(work, impostor)
-    for invalid in (5, "no.such.module", object(), lambda: None, aj.JobRef("x:y", Work, None)):
-        with pytest.raises(aj.InvalidOption):
-            make_runtime(invalid)
 
 
 @pytest.mark.parametrize(

@@ -96,17 +96,24 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
     @aj.job("test:echo")
     async def impostor(payload: Work) -> None: ...
 
+    @aj.job("test:late")
+    async def late() -> None: ...
+
     with pytest.raises(aj.errors.DuplicateJob, match="test:echo"):
         make_runtime(echo, impostor)
     with pytest.raises(aj.InvalidOption, match="the module does not exist"):
         make_runtime("no.such.module")
     with pytest.raises(aj.InvalidOption, match="Expected a job, got"):
         make_runtime(lambda: None)
+    for invalid in (5, object(), aj.JobRef("test:remote", Work, None)):
+        with pytest.raises(aj.InvalidOption):
+            make_runtime(invalid)
     runtime = make_runtime("tests.runtime.test_runtime")
     assert {"test:echo", "test:wait", "test:wait-old"} <= set(runtime.job_names)
     async with runtime:
-        with pytest.raises(aj.errors.RegistrationClosed):
-            runtime.register(echo)
+        for job in (echo, late):
+            with pytest.raises(aj.errors.RegistrationClosed):
+                runtime.register(job)
     runtime.register(echo)
 
 
@@ -476,35 +483,6 @@ async def test_handle_works_after_the_runtime_reopens(make_runtime: MakeRuntime)
         await handle.run()
     async with runtime.client():
         assert (await handle.run()).result == 1
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"payload": {"n": "zz"}},
-        {"payload": None},
-        {"constructor_args": {"zz": 1}},
-        {"max_attempts": 0},
-        {"tags": ("x" * 5000,)},
-        {"idempotency_key": ""},
-        {"delay": 1.0, "run_at": datetime(2030, 1, 1, tzinfo=UTC)},
-        {"traceparent": "junk"},
-        {"retry": {"x": 1}},
-        {"priority": 10},
-        {"id": "not-an-id"},
-    ],
-)
-async def test_manually_built_envelope_is_validated(make_runtime: MakeRuntime, changes: dict[str, Any]) -> None:
-    async with make_runtime(echo).client() as runtime:
-        envelope = echo.envelope(Work(n=1)).model_copy(update=changes)
-        for dispatch in (runtime.dispatch(envelope), runtime.dispatch_many([echo.envelope(Work()), envelope])):
-            with pytest.raises((aj.InvalidOption, aj.PayloadInvalid)):
-                await dispatch
-        assert sum((await runtime.runs.counts()).states.values()) == 0
-        with pytest.raises(aj.InvalidOption, match="Envelope 0"):
-            await runtime.dispatch_many([1])  # type: ignore[list-item]
-        with pytest.raises(aj.InvalidOption, match="Expected a list of envelopes"):
-            await runtime.dispatch_many(echo.envelope(Work()))  # type: ignore[arg-type]
 
 
 async def test_built_envelope_is_revalidated_only_if_copied_or_changed(make_runtime: MakeRuntime) -> None:

@@ -199,8 +199,8 @@ async def test_task_inherits_no_context_variables() -> None:
 
 
 @pytest.mark.parametrize("seed", range(100))
-async def test_last_request_wins_in_any_order(seed: int) -> None:
-    """`Work.run` asserts that two instances never overlap."""
+async def test_last_request_wins_in_any_order(seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    """`Work.run` fails if two instances overlap, which `Background` only logs."""
     random = Random(seed)
     work = Work()
     work.may_finish.set()
@@ -220,6 +220,7 @@ async def test_last_request_wins_in_any_order(seed: int) -> None:
     work.background.retire()
     await work.background.wait_stopped()
     assert not work.is_alive
+    assert "Task 'work' failed" not in caplog.text
 
 
 async def test_cancellation_wins_over_simultaneous_event() -> None:

@@ -133,6 +133,7 @@ def with_attribute(value: Any, name: str, content: object) -> Any:
 CHANGED = [
     (Price, Price(cents=5), r"payload\.cents would arrive with a different value\. Validators"),
     (Charge | Refund, Refund(order=7), "payload is of type Refund, but would arrive as Charge.*discriminator"),
+    (Refund, PartialRefund(order=7, percent=10), "payload is of type PartialRefund, but would arrive as Refund"),
     (list[Refund], [PartialRefund(order=7, percent=10)], r"payload\[0\] is of type PartialRefund"),
     (Offer, Offer(margin=30), r"payload\.margin .*exclude=True"),
     (Basket, with_attribute(Basket(), "items", ["tea"]), r"payload\.items .*init=False"),

@@ -149,14 +149,6 @@ def test_a_lax_model_stays_lax() -> None:
     assert make_codec(Item).adopt({"price": "1.5", "unknown": 1}) == Item(price=1.5)
 
 
-def test_a_subclass_is_not_written_as_the_declared_model() -> None:
-    class Special(Item):
-        extra: int = 1
-
-    with pytest.raises(PayloadInvalid, match="is of type Special, but would arrive as Item"):
-        make_codec(Item).encode(Special(price=2))
-
-
 class Cat(BaseModel):
     kind: Literal["cat"] = Field("cat", alias="kindAlias")
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 import operator
-import threading
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
@@ -58,9 +57,11 @@ class FakeBackend:
         self.loop = asyncio.get_running_loop()
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
+        assert asyncio.get_running_loop() is self.loop
         self.saved.append((fraction, message))
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
+        assert asyncio.get_running_loop() is self.loop
         self.saved.append(dict(state))
 
     def run_on_loop(self, make: Any) -> Any:
@@ -245,12 +246,10 @@ async def test_sync_methods_run_on_the_event_loop() -> None:
     backend = FakeBackend()
     dispatcher = FakeDispatcher()
     ctx = make_context(backend)
-    ran_in: list[int] = []
 
     def handler() -> str:
         ctx.progress_sync(0.5, "half")
         ctx.checkpoint_sync(page=1)
-        ran_in.append(threading.get_ident())
         return ctx.dispatch_sync(keep, Note(text="a")).id
 
     with dispatching_through(dispatcher):
@@ -258,7 +257,6 @@ async def test_sync_methods_run_on_the_event_loop() -> None:
     assert backend.saved == [(0.5, "half"), {"page": 1}]
     assert ctx.state == {"page": 1}
     assert dispatcher.envelopes[0].parent == "r1"
-    assert ran_in != [threading.get_ident()]
 
 
 def test_check_canceled_raises_after_cancellation() -> None:

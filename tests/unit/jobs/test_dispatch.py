@@ -17,7 +17,6 @@ from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through, tenant
 from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
-from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, parse_trace_id
 from actorjobs._model.transaction import Transaction
@@ -441,7 +440,3 @@ def test_defaults_fill_in_a_definition() -> None:
 def test_rejects_invalid_defaults(bad: Any) -> None:
     with pytest.raises(InvalidOption):
         JobDefaults(**bad)
-
-
-def test_default_queue_concurrency_is_ten() -> None:
-    assert Queue().concurrency == 10

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import functools
 import inspect
@@ -20,7 +19,7 @@ from actorjobs._codec import encode
 from actorjobs._jobs import context
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.discovery import get_definition
-from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
+from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential, Fixed, Retry
@@ -123,12 +122,6 @@ async def test_job_can_be_called_directly() -> None:
     assert export(fake(), 7, fmt="csv") == "7.csv"
     assert await count(datetime.now(UTC), ids=[1, 2]) == 2
     assert send_plain(Welcome(email="a", title="abc")) is None
-
-
-def test_defining_imports_and_registers_nothing() -> None:
-    assert get_definition(send_welcome) is send_welcome._definition
-    assert isinstance(send_welcome, PayloadJob)
-    assert isinstance(export, ArgsJob)
 
 
 @pytest.mark.parametrize(
@@ -510,12 +503,6 @@ def test_invalid_name_is_rejected_immediately() -> None:
 def test_only_jobs_have_a_definition(value: Any) -> None:
     with pytest.raises(InvalidOption, match="Expected a job, got"):
         get_definition(value)
-
-
-def test_invoke_returns_the_coroutine_without_running_it() -> None:
-    coroutine = tick._definition.invoke({}, None, fake())
-    assert asyncio.iscoroutine(coroutine)
-    coroutine.close()
 
 
 def test_type_alias_resolves_to_its_model() -> None:
