@@ -23,16 +23,16 @@ from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.lifecycle import transitions as changes
-from actorjobs._store.limits.overrides import load_settings
-from actorjobs._store.records import RunSummary, WorkerMetadata
+from actorjobs._store.limits.overrides import load_overrides
+from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import DueSchedules, ScheduleInfo, TickResult
-from actorjobs._store.schema.bulk import update_rows
-from actorjobs._store.schema.tables import runs, schedules, workers
+from actorjobs._store.schema.bulk import lock_rows, update_rows
+from actorjobs._store.schema.tables import runs, schedules
 from actorjobs._store.sql.rows import (
     Row,
     parse_envelope,
-    parse_worker_metadata,
     row_to_summary,
     sanitize_row,
 )
@@ -120,9 +120,7 @@ class ScheduleStore(Repository):
 
     async def get_in(self, name: str, tx: Transaction) -> ScheduleInfo:
         """Lock and return a schedule in the caller's transaction."""
-        return await self._user_transactions.run(
-            tx, lambda connection: self._infos(connection, [self._row(connection, name, lock=True)])[0]
-        )
+        return await self._user_transactions.run(tx, partial(self._info, name=name, lock=True))
 
     async def declare(self, declaration: Declaration, *, redeclare: bool = False) -> Mapping[str, int]:
         """Create or update all schedules that an application declares, as `put` does.
@@ -198,13 +196,8 @@ class ScheduleStore(Repository):
         """
         newer = {row["schedules_digest"] for row in rows if digest is not None and digest in _previous_digests(row)}
         newer -= {None}
-        return newer & {metadata.schedules_digest for metadata in self._active_metadata(connection)} if newer else newer
-
-    def _active_metadata(self, connection: Connection) -> Sequence[WorkerMetadata]:
-        """Return the metadata of the active workers."""
-        is_active = workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None)
-        parsed = map(parse_worker_metadata, connection.execute(select(workers.c.metadata).where(*is_active)).scalars())
-        return [metadata for metadata in parsed if metadata is not None]
+        active = load_active_metadata(connection, self._context.namespace) if newer else ()
+        return newer & {metadata.schedules_digest for metadata in active}
 
     @reads
     def get(self, connection: Connection, name: str) -> ScheduleInfo:
@@ -227,7 +220,7 @@ class ScheduleStore(Repository):
         """Resume a paused schedule from now, skipping the ticks missed while paused."""
         row = self._row(connection, name, lock=True)
         if row["due_at"] is None:
-            next_at = _read_timing(row).next_after(self._context.now(connection))
+            next_at = _parse_timing(row["timing"]).next_after(self._context.now(connection))
             self._change(connection, name, next_at=next_at, due_at=next_at, reason=None)
         return self._info(connection, name)
 
@@ -251,9 +244,8 @@ class ScheduleStore(Repository):
             raise UnknownSchedule(f"Schedule {name!r} does not exist in namespace {self._context.namespace!r}.")
         return row
 
-    def _info(self, connection: Connection, name: str) -> ScheduleInfo:
-        [info] = self._infos(connection, [self._row(connection, name)])
-        return info
+    def _info(self, connection: Connection, name: str, *, lock: bool = False) -> ScheduleInfo:
+        return self._infos(connection, [self._row(connection, name, lock=lock)])[0]
 
     def _change(self, connection: Connection, name: str, **values: Any) -> None:
         self._change_each(connection, {name: values})
@@ -324,8 +316,7 @@ class ScheduleStore(Repository):
         if not rows:
             return TickResult()
         active = self._unfinished_last_runs(connection, rows)
-        settings = load_settings(connection, self._context.namespace)
-        paused = {setting.key for setting in settings if setting.rule.is_paused}
+        paused = {key for key, rule in load_overrides(connection, self._context.namespace).items() if rule.is_paused}
         deadline = time.monotonic() + MAX_PLANNING_SECONDS
         plans: list[_PlannedSchedule] = []
         for row in rows:
@@ -361,11 +352,7 @@ class ScheduleStore(Repository):
         return set(connection.execute(query).scalars()) if ids else set()
 
     def _cancel(self, connection: Connection, run_ids: Sequence[str], now: datetime) -> list[RunSummary]:
-        if not run_ids:
-            return []
-        columns = runs.c[changes.CANCEL_COLUMNS]
-        query = select(*columns).where(runs.c.id.in_(run_ids)).order_by(runs.c.id)
-        rows = connection.execute(query.with_for_update()).mappings().all()
+        rows = lock_rows(connection, select(*runs.c[changes.CANCEL_COLUMNS]), run_ids)
         changed = changes.cancel(connection, rows, now, "superseded by the schedule's next run", None)
         return [row_to_summary(row) for row in changed]
 
@@ -376,9 +363,9 @@ class ScheduleStore(Repository):
         return self._infos(connection, self._context.fetch_all(connection, query))
 
     def _infos(self, connection: Connection, rows: Sequence[Row]) -> Sequence[ScheduleInfo]:
-        served: set[str] = set()
-        if any(row["is_declared"] for row in rows):
-            served = {name for metadata in self._active_metadata(connection) for name in metadata.schedules}
+        has_declared = any(row["is_declared"] for row in rows)
+        active = load_active_metadata(connection, self._context.namespace) if has_declared else ()
+        served = {name for metadata in active for name in metadata.schedules}
         return [_row_to_info(row, has_worker=not row["is_declared"] or row["name"] in served) for row in rows]
 
 
@@ -400,7 +387,7 @@ def _plan_schedule(row: Row, now: datetime, paused: Collection[str], *, is_activ
     paused limit keys. The ticks of a paused tenant count as missed.
     """
     try:
-        timing = _read_timing(row)
+        timing = _parse_timing(row["timing"])
         was_held = row["last_error"] is None and row["due_at"] > row["next_at"]
         tick_plan = plan(timing, row["next_at"], now, is_active=is_active, was_held=was_held)
         envelope = _read_envelope(row)
@@ -451,10 +438,6 @@ def _format_error(error: Exception) -> str:
     return sanitize_text(f"{type(error).__name__}: {error}") or ""
 
 
-def _read_timing(row: Row) -> Timing:
-    return _parse_timing(row["timing"])
-
-
 @lru_cache(maxsize=10_000)
 def _parse_timing(text: str) -> Timing:
     return Timing(**decode(text))
@@ -468,7 +451,7 @@ def _previous_digests(row: Row) -> Sequence[str]:
 def _count_due_ticks(row: Row, now: datetime) -> int:
     """Count the due ticks that have not created a run yet."""
     try:
-        return 0 if row["next_at"] > now else due_ticks(_read_timing(row), row["next_at"], now)[2]
+        return 0 if row["next_at"] > now else due_ticks(_parse_timing(row["timing"]), row["next_at"], now)[2]
     except Exception:  # The old timing is unreadable.
         return 0
 
@@ -514,7 +497,7 @@ def _row_to_info(row: Row, *, has_worker: bool) -> ScheduleInfo:
     definition: dict[str, Any] = {"job": "", "queue": ""}
     try:
         envelope = _read_envelope(row)
-        definition = asdict(_read_timing(row)) | {
+        definition = asdict(_parse_timing(row["timing"])) | {
             name: getattr(envelope, name) for name in ("job", "queue", "tenant", "payload")
         }
     except Exception as error:

@@ -8,8 +8,18 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from actorjobs._store.schema.tables import VERSION_TABLE
+from actorjobs._store.schema.tables import ORDER_COLUMNS, VERSION_TABLE
 from tests.store.databases import admin_engine, create_database, drop_database
+
+MYSQL_COLUMNS = {
+    "actorjobs_runs_due": ("namespace", "queue", "state", "partition_key", "priority", "available_at"),
+    "actorjobs_runs_owned": ("claimed_by", "state"),
+    "actorjobs_runs_poison": ("namespace", "queue", "lost_attempts"),
+    "actorjobs_runs_expiring": ("namespace", "state", "expires_at"),
+    "actorjobs_runs_order": ("namespace", "order_key", "finished_at", *ORDER_COLUMNS),
+    "actorjobs_runs_ended": ("namespace", "batch", "retention", "state", "finished_at"),
+}
+"""The partial indexes that have more columns on MySQL, which has no partial indexes."""
 
 
 async def build_schema(server: str, create: Callable[[sa.Connection], object]) -> set[str]:
@@ -40,7 +50,7 @@ def create_declared(metadata: sa.MetaData, connection: sa.Connection) -> None:
             options: dict[str, Any] = {}
             columns = [_copy_column(expression, copy) for expression in index.expressions]
             if "where" in index.info and dialect in ("mysql", "mariadb"):
-                columns = [copy.c[name] for name in index.info["fallback"]]
+                columns = [copy.c[name] for name in MYSQL_COLUMNS.get(str(index.name), index.columns.keys())]
             elif "where" in index.info:
                 options[f"{dialect}_where"] = sa.text(index.info["where"])
             connection.execute(CreateIndex(sa.Index(index.name, *columns, unique=index.unique, **options)))

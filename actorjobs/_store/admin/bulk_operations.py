@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, insert, select, update
+from sqlalchemy import ColumnElement, Connection, insert, select, update
 
 from actorjobs._codec import encode
 from actorjobs._store.admin.audit import truncate_name
@@ -48,8 +48,7 @@ class OperationStore(Repository):
     def report_progress(self, connection: Connection, operation_id: int, processed: int, total: int) -> str | None:
         """Record progress, and return the principal who requested a stop, if any."""
         self._update(connection, operation_id, processed=processed, total=total, seen_at=self._context.now(connection))
-        conditions = operations.c.namespace == self._context.namespace, operations.c.id == operation_id
-        query = select(operations.c.stopped_by).where(*conditions)
+        query = select(operations.c.stopped_by).where(self._has_id(operation_id))
         stopped_by: str | None = connection.execute(query).scalar()
         return stopped_by
 
@@ -71,29 +70,25 @@ class OperationStore(Repository):
         reasons = {
             run_id: (sanitize_text(reason) or "")[:MAX_REASON_LENGTH] for run_id, reason in failed[:MAX_FAILURES]
         }
-        values = {
-            "runs": runs,
-            "processed": processed,
-            "total": total,
-            "skipped": skipped,
-            "error": sanitize_text(error),
-        }
-        self._update(connection, operation_id, **values, failed=encode(reasons), seen_at=now, ended_at=now)
+        counts = {"runs": runs, "processed": processed, "total": total, "skipped": skipped}
+        errors = {"failed": encode(reasons), "error": sanitize_text(error)}
+        self._update(connection, operation_id, **counts, **errors, seen_at=now, ended_at=now)
 
     @writes
     def stop(self, connection: Connection, operation_id: int, by: str) -> None:
         """Request that the operation stop. Changes made so far are kept."""
         self._update(connection, operation_id, stopped_by=truncate_name(by))
 
+    def _has_id(self, operation_id: int) -> ColumnElement[bool]:
+        return (operations.c.namespace == self._context.namespace) & (operations.c.id == operation_id)
+
     def _update(self, connection: Connection, operation_id: int, **values: Any) -> None:
-        conditions = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
-        connection.execute(update(operations).where(*conditions).values(**values))
+        connection.execute(update(operations).where(self._has_id(operation_id)).values(**values))
 
     @reads
     def get(self, connection: Connection, operation_id: int) -> Operation | None:
         """Fetch an operation, or return `None` if it does not exist."""
-        conditions = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
-        row = connection.execute(select(operations).where(*conditions)).mappings().first()
+        row = connection.execute(select(operations).where(self._has_id(operation_id))).mappings().first()
         return None if row is None else _row_to_operation(row, self._context.now(connection))
 
 

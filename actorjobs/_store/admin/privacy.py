@@ -24,6 +24,7 @@ from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schema.bulk import Change, delete_rows, update_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
+    CALLBACK_COLUMNS,
     NO_RECIPIENT,
     attempts,
     audit_log,
@@ -57,7 +58,6 @@ Kind: TypeAlias = Literal[
 Texts: TypeAlias = Sequence[tuple[str, str]]
 """A row's `(column, text)` pairs. Related tables use names like `attempts.error`."""
 
-_CALLBACK_COLUMNS = ("then_calls", "catch_calls", "finally_calls")
 _RUN_COLUMNS = (
     *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "order_key"),
     *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
@@ -67,7 +67,7 @@ SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     # Messages come first, so that one that is delivered during the search is not missed.
     "message": (messages.c.id, ("run_key", "name", "value", "key", "tenant")),
     "run": (runs.c.id, _RUN_COLUMNS),
-    "batch": (batches.c.id, ("name", "key", "tenant", *_CALLBACK_COLUMNS)),
+    "batch": (batches.c.id, ("name", "key", "tenant", *CALLBACK_COLUMNS)),
     "schedule": (schedules.c.name, ("name", "envelope", "reason", "last_error")),
     "limit key": (limit_keys.c.name, ("name",)),
     "limit setting": (limit_settings.c.name, ("name", "reason")),
@@ -163,7 +163,7 @@ class Search:
             columns += [source_column] if source_column else []
         elif kind == "batch":
             calls = [
-                name for name, text in texts if name in _CALLBACK_COLUMNS and self.remaining_callbacks(text) is not None
+                name for name, text in texts if name in CALLBACK_COLUMNS and self.remaining_callbacks(text) is not None
             ]
             columns = list(dict.fromkeys(columns + calls))
         if columns:
@@ -337,9 +337,9 @@ class PrivacyStore(Repository):
             return None
         # Include the ID, because a batch's tenant, name and key must be unique together.
         replacement = f"{ERASED} {record_id}" if kind == "batch" else ERASED
-        values = {name: replacement for name in columns if name not in _CALLBACK_COLUMNS}
+        values = {name: replacement for name in columns if name not in CALLBACK_COLUMNS}
         for name, text in texts:
-            if name in _CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
+            if name in CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
                 calls = orjson.dumps(remaining).decode()
                 values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), record_id, calls)
         return values

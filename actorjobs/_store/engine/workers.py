@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from datetime import datetime
 from functools import cache
 
@@ -56,20 +57,8 @@ class Workers(Repository):
     def register(self, connection: Connection, worker: WorkerInfo) -> datetime:
         """Create a worker's lease, and return the store's current time."""
         now = self._context.now(connection)
-        connection.execute(
-            insert(workers).values(
-                id=worker.id,
-                namespace=self._context.namespace,
-                host=worker.host,
-                boot_id=worker.boot_id,
-                pid=worker.pid,
-                lock_path=worker.lock_path,
-                lease=worker.lease,
-                is_draining=worker.is_draining,
-                started_at=now,
-                last_heartbeat_at=now,
-            )
-        )
+        row = {name: getattr(worker, name) for name in _INFO_COLUMNS} | {"started_at": now, "last_heartbeat_at": now}
+        connection.execute(insert(workers).values(**row, namespace=self._context.namespace))
         return now
 
     @writes
@@ -99,8 +88,9 @@ class Workers(Repository):
         )
 
     def _send_heartbeat(self, connection: Connection, owner: str, status: Mapping[str, object]) -> int | None:
-        self._lock_name(connection, owner)
         dialect = self._context.dialect
+        if connection.info.get(_LOCK_INFO_KEY) != owner and dialect.lock_name(connection, owner):
+            connection.info[_LOCK_INFO_KEY] = owner
         values: dict[str, object] = {"owner": owner, **status}
         if dialect.binds_time:
             now = self._context.clock.now()
@@ -108,10 +98,6 @@ class Workers(Repository):
         statements = _build_heartbeat_statements(dialect.syntax, binds_time=dialect.binds_time)
         results = [connection.execute(sql, values) for sql in statements]
         return results[-1].scalar()
-
-    def _lock_name(self, connection: Connection, owner: str) -> None:
-        if connection.info.get(_LOCK_INFO_KEY) != owner and self._context.dialect.lock_name(connection, owner):
-            connection.info[_LOCK_INFO_KEY] = owner
 
     @reads
     def session_ages(self, connection: Connection, silent: Sequence[WorkerInfo]) -> dict[str, float]:
@@ -145,13 +131,8 @@ class Workers(Repository):
         Returns:
             The IDs of the workers that were marked.
         """
-        unchanged = or_(
-            false(),
-            *(
-                and_(workers.c.id == worker.id, workers.c.last_heartbeat_at == worker.last_heartbeat_at)
-                for worker in seen
-            ),
-        )
+        heartbeats = ((workers.c.id == old.id) & (workers.c.last_heartbeat_at == old.last_heartbeat_at) for old in seen)
+        unchanged = or_(false(), *heartbeats)
         expired = and_(workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None), unchanged)
         # Skip locked rows, because those workers are renewing their lease right now.
         query = select(workers.c.id).where(expired).order_by(workers.c.id).with_for_update(skip_locked=True)
@@ -191,19 +172,13 @@ class Workers(Repository):
         return [_row_to_worker(row) for row in connection.execute(query).mappings()]
 
 
-_INFO_COLUMNS = (
-    "id",
-    "host",
-    "boot_id",
-    "pid",
-    "lock_path",
-    "started_at",
-    "last_heartbeat_at",
-    "blocking_run_id",
-    "loop_lag",
-    "lease",
-    "is_draining",
-)
+def load_active_metadata(connection: Connection, namespace: str) -> list[WorkerMetadata]:
+    """Return the metadata of the active workers, oldest first."""
+    query = select(workers.c.metadata).where(workers.c.namespace == namespace, workers.c.died_at.is_(None))
+    return list(filter(None, map(parse_worker_metadata, connection.scalars(query.order_by(workers.c.started_at)))))
+
+
+_INFO_COLUMNS = [field.name for field in fields(WorkerInfo) if field.name not in ("is_dead", "metadata")]
 
 
 def _row_to_worker(row: Row) -> WorkerInfo:

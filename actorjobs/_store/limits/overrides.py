@@ -17,6 +17,7 @@ from actorjobs._jobs.history import map_original_keys
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
+from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
@@ -32,9 +33,8 @@ from actorjobs._store.schema.tables import (
     limit_keys,
     limit_settings,
     runs,
-    workers,
 )
-from actorjobs._store.sql.rows import Row, parse_worker_metadata, read_json_column, sanitize_row
+from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
 from actorjobs.errors import InvalidOption
 
 KEY_RETENTION = timedelta(seconds=MAX_PERIOD, days=1)
@@ -237,12 +237,10 @@ def compute_usage(
 
 def _merge_limits(connection: Connection, context: StoreContext, settings: Sequence[LimitSetting]) -> Partitions:
     """Merge this process's limits, the active workers' limits and the overrides."""
-    is_active = workers.c.namespace == context.namespace, workers.c.died_at.is_(None), workers.c.metadata.is_not(None)
     merged = Partitions({}, {})
     merged.declared |= context.partitions.declared
-    for row in connection.execute(select(workers.c.metadata).where(*is_active).order_by(workers.c.started_at)):
-        metadata = parse_worker_metadata(row.metadata)
-        for key, rule in metadata.limits.items() if metadata is not None else ():
+    for metadata in load_active_metadata(connection, context.namespace):
+        for key, rule in metadata.limits.items():
             with suppress(InvalidOption):  # The rule is corrupt or comes from a newer version.
                 merged.declared[key] = rule_from_json(rule)
     merged.settings = {setting.key: setting.rule for setting in settings}

@@ -51,14 +51,14 @@ EARLIEST = datetime(1000, 1, 1, tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
 
 
-def to_micros(at: datetime, epoch: datetime = EPOCH) -> int:
+def to_micros(at: datetime) -> int:
     """Convert to microseconds since the epoch, the format of timestamps on SQLite."""
-    return (at - epoch) // MICROSECOND
+    return (at - EPOCH) // MICROSECOND
 
 
-def from_micros(micros: int, epoch: datetime = EPOCH) -> datetime:
+def from_micros(micros: int) -> datetime:
     try:
-        return epoch + timedelta(microseconds=micros)
+        return EPOCH + timedelta(microseconds=micros)
     except TypeError:
         return LATEST
     except OverflowError:

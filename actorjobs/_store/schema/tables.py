@@ -243,73 +243,52 @@ runs = Table(
 )
 
 
-def _add_partial_index(
-    name: str, *columns: str, where: str, unique: bool = False, fallback: Sequence[str] = ()
-) -> None:
-    """Add a partial index on runs.
-
-    A database without partial indexes uses the `fallback` columns, which include the
-    columns of the condition.
-    """
-    info = {"where": where, "fallback": fallback or columns}
-    Index(name, *(runs.c[column] for column in columns), unique=unique, info=info)
+def _add_partial_index(name: str, *columns: str, where: str, unique: bool = False) -> None:
+    """Add a partial index on runs. On MySQL, the migration also indexes the columns of the condition."""
+    Index(name, *runs.c[columns], unique=unique, info={"where": where})
 
 
 # Every run passes through three of these indexes: due, owned, and ended. The other
 # indexes cover only runs that use a feature or need special handling.
 _add_partial_index(
-    "actorjobs_runs_due",
-    *("namespace", "queue", "partition_key", "priority", "available_at"),
-    where=WAITING_SQL,
-    fallback=("namespace", "queue", "state", "partition_key", "priority", "available_at"),
+    "actorjobs_runs_due", "namespace", "queue", "partition_key", "priority", "available_at", where=WAITING_SQL
 )
-_add_partial_index("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fallback=("claimed_by", "state"))
+_add_partial_index("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL)
 _add_partial_index(
     "actorjobs_runs_poison",
-    *("namespace", "queue"),
+    "namespace",
+    "queue",
     where=f"lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL}",
-    fallback=("namespace", "queue", "lost_attempts"),
 )
 _add_partial_index(
-    "actorjobs_runs_expiring",
-    *("namespace", "expires_at"),
-    where=f"expires_at IS NOT NULL AND {WAITING_SQL}",
-    fallback=("namespace", "state", "expires_at"),
+    "actorjobs_runs_expiring", "namespace", "expires_at", where=f"expires_at IS NOT NULL AND {WAITING_SQL}"
 )
+_add_partial_index("actorjobs_runs_order", "namespace", "order_key", *ORDER_COLUMNS, where=IN_ORDER_SQL)
 _add_partial_index(
-    "actorjobs_runs_order",
-    *("namespace", "order_key", *ORDER_COLUMNS),
-    where=IN_ORDER_SQL,
-    fallback=("namespace", "order_key", "finished_at", *ORDER_COLUMNS),
-)
-_add_partial_index(
-    "actorjobs_runs_position", *("namespace", "order_rank", "order_key", *POSITION_COLUMNS), where=HAS_POSITION_SQL
+    "actorjobs_runs_position", "namespace", "order_rank", "order_key", *POSITION_COLUMNS, where=HAS_POSITION_SQL
 )
 # Batch members are excluded, because they are deleted with their batch.
-_add_partial_index(
-    "actorjobs_runs_ended",
-    *("namespace", "retention", "state", "finished_at"),
-    where=ENDED_SQL,
-    fallback=("namespace", "batch", "retention", "state", "finished_at"),
-)
+_add_partial_index("actorjobs_runs_ended", "namespace", "retention", "state", "finished_at", where=ENDED_SQL)
 _add_partial_index("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
 _add_partial_index("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
 _add_partial_index("actorjobs_runs_tenant", "tenant", "id", where=HAS_TENANT_SQL)
 # Newest first, because on PostgreSQL dead entries pile up at the oldest end.
-Index(
-    "actorjobs_runs_batch",
-    *(runs.c.batch, runs.c.state, runs.c.id.desc()),
-    info={"where": IN_BATCH_SQL, "fallback": ("batch", "state", "id")},
-)
+Index("actorjobs_runs_batch", runs.c.batch, runs.c.state, runs.c.id.desc(), info={"where": IN_BATCH_SQL})
 _add_partial_index(
     "actorjobs_runs_key",
-    *("namespace", "idempotency_key", "tenant", "job"),
+    "namespace",
+    "idempotency_key",
+    "tenant",
+    "job",
     where="idempotency_key IS NOT NULL",
     unique=True,
 )
 _add_partial_index(
     "actorjobs_runs_unique",
-    *("namespace", "tenant", "job", "unique_digest"),
+    "namespace",
+    "tenant",
+    "job",
+    "unique_digest",
     where="unique_digest IS NOT NULL",
     unique=True,
 )
@@ -383,9 +362,7 @@ waits = Table(
     Column("source", ShortText(100), primary_key=True),
     Column("awaited_id", Uuid),
     Column("state", ShortText(16), nullable=False),
-    Index(
-        "actorjobs_waits_awaited", "awaited_id", info={"where": "awaited_id IS NOT NULL", "fallback": ("awaited_id",)}
-    ),
+    Index("actorjobs_waits_awaited", "awaited_id", info={"where": "awaited_id IS NOT NULL"}),
     Index("actorjobs_waits_state", "state"),
 )
 """The messages and runs that waits are waiting for.
@@ -421,16 +398,9 @@ messages = Table(
     Column("received_by", ShortText(255)),
     Column("reason", LongText),
     Index("actorjobs_messages_inbox", "recipient_id", "state", "name", "sent_at", "id"),
-    *(
-        Index(
-            f"actorjobs_messages_{columns[-1]}", *columns, info={"where": f"{where} IS NOT NULL", "fallback": columns}
-        )
-        for columns, where in (
-            (("recipient_id", "key"), '"key"'),
-            (("run_key",), "run_key"),
-            (("namespace", "expires_at"), "expires_at"),
-        )
-    ),
+    Index("actorjobs_messages_key", "recipient_id", "key", info={"where": '"key" IS NOT NULL'}),
+    Index("actorjobs_messages_run_key", "run_key", info={"where": "run_key IS NOT NULL"}),
+    Index("actorjobs_messages_expires_at", "namespace", "expires_at", info={"where": "expires_at IS NOT NULL"}),
 )
 """The inboxes of durable runs. See `MessageRecord` for most columns.
 
@@ -514,6 +484,8 @@ A batch does not change state before `held_until`, which is set while many of it
 are being retried. `deleted_done` and `deleted_failed` count deleted runs that still
 contribute to the batch's progress.
 """
+
+CALLBACK_COLUMNS = ("then_calls", "catch_calls", "finally_calls")
 
 IS_UNFINISHED_BATCH = batches.c.ended_at.is_(None) & text("actorjobs_batches.state IN ('open', 'running')")
 """The condition that a batch has not finished. Without the states, a query would read all finished batches."""
@@ -603,12 +575,8 @@ the row. It is later than `next_at` if the tick is deferred, and NULL while the 
 is paused.
 """
 
-_COUNTER_COLUMNS = (
-    "succeeded",
-    "failed",
-    "dead_lettered",
-    *(f"within_{number}" for number in range(len(DURATION_BUCKETS) + 1)),
-)
+OUTCOME_COLUMNS = ("succeeded", "failed", "dead_lettered")
+BUCKET_COLUMNS = tuple(f"within_{number}" for number in range(len(DURATION_BUCKETS) + 1))
 
 statistics = Table(
     "actorjobs_statistics",
@@ -618,7 +586,7 @@ statistics = Table(
     Column("at", UtcDateTime, primary_key=True),
     Column("queue", ShortText(100), primary_key=True),
     Column("job", ShortText(128), primary_key=True),
-    *(Column(name, BigInteger, nullable=False, server_default="0") for name in _COUNTER_COLUMNS),
+    *(Column(name, BigInteger, nullable=False, server_default="0") for name in OUTCOME_COLUMNS + BUCKET_COLUMNS),
 )
 """Counts of finished attempts per minute or hour.
 

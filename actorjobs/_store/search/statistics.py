@@ -15,15 +15,13 @@ from sqlalchemy import Connection, select
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.reports import BacklogSample
-from actorjobs._store.schema.tables import DURATION_BUCKETS, backlog, statistics
+from actorjobs._store.schema.tables import BUCKET_COLUMNS, DURATION_BUCKETS, OUTCOME_COLUMNS, backlog, statistics
 from actorjobs._store.sql.rows import sanitize_row
 
 MINUTE, HOUR = 60, 3600
 STATISTICS_RETENTION = {MINUTE: timedelta(hours=3), HOUR: timedelta(days=31)}
 BACKLOG_RETENTION = timedelta(days=1)
-_KEY = ("namespace", "span", "at", "queue", "job")
 _ORDER = (statistics.c.at, statistics.c.queue, statistics.c.job)
-_COUNTS = tuple(column.name for column in statistics.c if column.name not in _KEY)
 
 
 class Statistics(Repository):
@@ -40,7 +38,7 @@ class Statistics(Repository):
             # A consistent order prevents deadlocks between workers.
             for (queue, job), counts in sorted(stats.items())
         ]
-        connection.execute(self._context.dialect.upsert_counters(statistics, _COUNTS), rows)
+        connection.execute(self._context.dialect.upsert_counters(statistics, OUTCOME_COLUMNS + BUCKET_COLUMNS), rows)
 
     @reads
     def since(self, connection: Connection, begin: datetime, span: int) -> Sequence[AttemptStats]:
@@ -50,8 +48,8 @@ class Statistics(Repository):
         rows = connection.execute(query).mappings().all()
         return [
             AttemptStats(
-                **{name: row[name] for name in ("at", "queue", "job", "succeeded", "failed", "dead_lettered")},
-                within=[row[f"within_{number}"] for number in range(len(DURATION_BUCKETS) + 1)],
+                **{name: row[name] for name in ("at", "queue", "job", *OUTCOME_COLUMNS)},
+                within=[row[name] for name in BUCKET_COLUMNS],
             )
             for row, _ in (sanitize_row(statistics, row) for row in rows)
         ]
@@ -109,4 +107,4 @@ def quantile(within: Sequence[int], fraction: float) -> float | None:
 
 def _to_columns(counts: AttemptStats) -> dict[str, Any]:
     buckets = {f"within_{number}": count for number, count in enumerate(counts.within)}
-    return {name: getattr(counts, name) for name in ("succeeded", "failed", "dead_lettered")} | buckets
+    return {name: getattr(counts, name) for name in OUTCOME_COLUMNS} | buckets

@@ -15,7 +15,7 @@ from actorjobs._jobs.versions.parameters import StoredArguments
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, runs, schedules
+from actorjobs._store.schema.tables import CALLBACK_COLUMNS, IS_UNFINISHED_BATCH, batches, runs, schedules
 from actorjobs._store.sql.rows import parse_envelope
 from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
@@ -60,10 +60,9 @@ class JobStore(Repository):
         is_stored = schedules.c.namespace == context.namespace, ~schedules.c.is_declared
         rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored))
         lists = [(f"schedule {row['name']}", f"[{row['envelope']}]") for row in rows]
-        calls = ("then_calls", "catch_calls", "finally_calls")
         is_unfinished = batches.c.namespace == context.namespace, IS_UNFINISHED_BATCH
-        rows = context.fetch_all(connection, select(*batches.c["id", *calls]).where(*is_unfinished))
-        lists += [(f"batch {row['id']}", row[name]) for row in rows for name in calls if row[name]]
+        rows = context.fetch_all(connection, select(*batches.c["id", *CALLBACK_COLUMNS]).where(*is_unfinished))
+        lists += [(f"batch {row['id']}", row[name]) for row in rows for name in CALLBACK_COLUMNS if row[name]]
         envelopes: list[tuple[str, Envelope]] = []
         for source, text in lists:
             with suppress(TypeError, ValueError, PayloadInvalid):  # The row is corrupt, or its key is missing.

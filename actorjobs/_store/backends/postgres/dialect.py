@@ -149,20 +149,13 @@ def direct_connection_query(driver_connection: Any, values: str) -> str:
     return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
 
 
+_SQL_TYPES = {UtcDateTime: "timestamptz", Uuid: "uuid", BigInteger: "int8", Integer: "int", Double: "float8"}
+"""The SQL type of each column type other than text. A subclass precedes its base class."""
+
+
 def _column_definition(column: str, table: Table = runs) -> str:
-    match table.c[column].type:
-        case UtcDateTime():
-            return f"{column} timestamptz"
-        case Uuid():
-            return f"{column} uuid"
-        case BigInteger():
-            return f"{column} int8"
-        case Integer():
-            return f"{column} int"
-        case Double():
-            return f"{column} float8"
-        case _:
-            return f"{column} text"
+    matches = (name for kind, name in _SQL_TYPES.items() if isinstance(table.c[column].type, kind))
+    return f"{column} {next(matches, 'text')}"
 
 
 def _from_text(source: str, column: str, table: Table = runs) -> str:
