@@ -27,11 +27,10 @@ from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
 from actorjobs._store.limits.overrides import load_overrides
-from actorjobs._store.limits.statements import PartitionSql, SolePartition, partial_envelope
-from actorjobs._store.limits.upcast_keys import UpcastKeys
+from actorjobs._store.limits.statements import PartitionSql, SolePartition
+from actorjobs._store.limits.upcast_keys import UpcastKeys, compute_partition_key
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 ASSIGN_BATCH_SIZE = 2000
 READ_AHEAD_PARTITIONS = 4
@@ -159,7 +158,7 @@ class PartitionClaimer:
         locked = self._lock_keys(scan)
         capacity = Capacity(request.limit, {key: limiter.available for key, limiter in locked.limiters.items()})
         self._keep_heads(scan, capacity, locked.now)
-        claims = self._take(scan, capacity, owner, locked.now)
+        claims = self._take(scan, capacity, locked.now)
         return self._sweep(scan, self._finish(scan, claims, locked, capacity))
 
     def _get_sole_partition(self, request: ClaimRequest) -> SolePartition | None:
@@ -257,11 +256,8 @@ class PartitionClaimer:
         for run_id, job, version, tenant, priority, payload in rows:
             kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority)
             if kind not in keys_by_kind:
-                # Decrypted here rather than on fetch, because most payloads are never read.
-                plaintext = self._context.cipher.decrypt(run_id, payload)
-                run = partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
-                with suppress_instrumentation(suppress=False):  # `by=` may call application code.
-                    keys_by_kind[kind] = partitions.compute_key(run, strict=False)
+                run = request.queue, run_id, job, version, tenant, priority, payload
+                keys_by_kind[kind] = compute_partition_key(self._context, run)
             assignments[run_id] = keys_by_kind[kind]
         self._sql.assign(scan.connection, assignments)
         return bool(rows)
@@ -305,13 +301,9 @@ class PartitionClaimer:
             raise KeysMissing(locked.keys, {} if scan.has_assigned else scan.candidates)
         return locked
 
-    def _take(self, scan: _Scan, capacity: Capacity, owner: str, now: datetime) -> Sequence[Claim]:
+    def _take(self, scan: _Scan, capacity: Capacity, now: datetime) -> Sequence[Claim]:
         """Claim runs from partitions with capacity, in the order they should start."""
-        free = {
-            partition_key: count
-            for partition_key in scan.candidates
-            if (count := capacity.for_partition(partition_key)) > 0
-        }
+        free = {key: count for key in scan.candidates if (count := capacity.for_partition(key)) > 0}
         get_chunk = self._context.partitions.get_chunk
         chunks = {} if scan.request.poison_candidates else {key: chunk for key in free if (chunk := get_chunk(key))}
         if chunks:
@@ -319,9 +311,9 @@ class PartitionClaimer:
         if len(free) == 1 and not scan.request.poison_candidates and not scan.order.heads:
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
-            return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
+            return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, scan.owner, now)
         run_ids = self._choose(scan, capacity, free)
-        claims = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, run_ids, owner, now)}
+        claims = {claim.run_id: claim for claim in self._sql.by_id.claim(scan.connection, run_ids, scan.owner, now)}
         return [claims[run_id] for run_id in run_ids if run_id in claims]
 
     def _take_with_chunks(
@@ -360,14 +352,9 @@ class PartitionClaimer:
             return candidates
         cursor = scan.queue.cursor
         ranks = [
-            (
-                partition_key[0],
-                scan.queue.fairness.get_virtual_time(parse_fairness_key(partition_key)),
-                ids[0],
-                partition_key,
-            )
-            for partition_key, ids in candidates.items()
-            if partition_key not in scan.order.heads
+            (key[0], scan.queue.fairness.get_virtual_time(parse_fairness_key(key)), ids[0], key)
+            for key, ids in candidates.items()
+            if key not in scan.order.heads
         ]
         # An empty ID is the placeholder for the hot partition, whose runs have not been read yet.
         candidates = {partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()}

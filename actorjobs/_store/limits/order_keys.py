@@ -13,14 +13,14 @@ from actorjobs._jobs.partitions import has_order_value, parse_order_key
 from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import is_holding
-from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL, partial_envelope
+from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL
+from actorjobs._store.limits.upcast_keys import compute_partition_key
 from actorjobs._store.schema.bulk import fetch_among
-from actorjobs._store.schema.columns import among, read_id
+from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.sql.dialect import NewKeys
 from actorjobs._store.sql.syntax import statement
 from actorjobs._support.sequences import batched
-from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 BATCH_SIZE: Final = 2000
 
@@ -64,11 +64,8 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         partitions = self._context.partitions
         if partitions.has_order:
             lacks_key = runs.c.order_key.is_(None), runs.c.order_at.is_not(None)
-            rows = connection.execute(
-                select(*runs.c["id", "job", "queue"]).where(among(runs.c.id, run_ids), *lacks_key)
-            )
-            ordered = [row.id for row in rows if partitions.order_name(row.job, row.queue)]
-            if ordered:
+            rows = fetch_among(connection, select(*runs.c["id", "job", "queue"]).where(*lacks_key), runs.c.id, run_ids)
+            if ordered := [row["id"] for row in rows if partitions.order_name(row["job"], row["queue"])]:
                 self._assign(connection, ordered, "")
 
     def find_keys(self, connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
@@ -136,13 +133,8 @@ WHERE {syntax.in_ids} ORDER BY id {lock}"""
             # A newer release may have dispatched the run, under another name or version.
             definition = next(filter(None, map(context.jobs.definitions.get, context.jobs.names(job))), None)
             run_id = read_id(stored_id)
-            plaintext = context.cipher.decrypt(run_id, payload)
-            run = partial_envelope(
-                queue, run_id, definition.name if definition else job, version, tenant, priority, plaintext
-            )
-            with suppress_instrumentation(suppress=False):  # `by=` may call application code.
-                partition_key = context.partitions.compute_key(run, strict=False)
-            key = parse_order_key(partition_key) or ""
+            run = queue, run_id, definition.name if definition else job, version, tenant, priority, payload
+            key = parse_order_key(compute_partition_key(context, run)) or ""
             if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
                 by_key.setdefault(key, []).append(run_id)
         return by_key

@@ -20,13 +20,12 @@ from actorjobs._jobs.partitions import PARKED, has_order_value, parse_order_key
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
-from actorjobs._model.run import Envelope
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRank
 from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, NewKeys
-from actorjobs._store.sql.rows import CLAIMED_SQL, read_json_column, row_to_claim
+from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement, union_all
 
 SCAN_BATCH_SIZE: Final = 500
@@ -490,18 +489,3 @@ def _group_first(rows: Sequence[Any], limits: Mapping[str, int]) -> dict[str, li
     for row in sorted(rows, key=itemgetter(1, 2)):
         groups[row[0]].append(row)
     return {key: group[: limits[key]] for key, group in groups.items()}
-
-
-def partial_envelope(
-    queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str | None
-) -> Envelope:
-    """Build an envelope with only the fields that a run's limits depend on."""
-    return Envelope.model_construct(
-        id=run_id,
-        job=job,
-        version=version,
-        queue=queue,
-        tenant=tenant or None,
-        priority=priority,
-        payload=read_json_column({"payload": payload}, "payload", object, []),
-    )
