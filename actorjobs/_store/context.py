@@ -260,19 +260,6 @@ def finished_digest(connection: Connection) -> TextClause:
     return text(FINISHED_DIGEST.format(id=ADAPTERS[connection.dialect.name].id_text.format("id")))
 
 
-def record_event(
-    connection: Connection,
-    rows: Sequence[Row],
-    event: str,
-    state: RunState,
-    now: datetime,
-    reason: str | None = None,
-    principal: str | None = None,
-) -> None:
-    """Record an event that cannot be derived from the runs or their attempts."""
-    record_events(connection, [build_events(rows, event, state, now, reason, principal)])
-
-
 def build_events(
     rows: Sequence[Row],
     event: str,
@@ -289,8 +276,8 @@ def build_events(
     return [entry | {"run_id": row["id"], "attempt": row["attempt"]} for row in rows]
 
 
-def record_events(connection: Connection, groups: Iterable[Sequence[Row]]) -> None:
-    """Record events with different details in one statement."""
+def record_events(connection: Connection, *groups: Sequence[Row]) -> None:
+    """Record events that cannot be derived from the runs or their attempts, in one statement."""
     insert_rows(connection, insert(events), [row for group in groups for row in group])
 
 

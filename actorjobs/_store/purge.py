@@ -26,7 +26,6 @@ from sqlalchemy import (
     or_,
     select,
     union_all,
-    update,
 )
 
 from actorjobs._model.lifecycle import TERMINAL
@@ -34,13 +33,17 @@ from actorjobs._model.run import BatchState, RunState
 from actorjobs._store.admin.audit import AUDIT_RETENTION
 from actorjobs._store.admin.bulk_operations import OPERATION_RETENTION
 from actorjobs._store.context import RUN_DETAILS, StoreContext, delete_runs
-from actorjobs._store.dependencies.batches import callback_batch_ids, has_needed_member, is_batch_needed
+from actorjobs._store.dependencies.batches import has_needed_member, is_batch_needed, with_callbacks
 from actorjobs._store.dependencies.graph import is_awaited, is_needed
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.reports import PurgeResult
 from actorjobs._store.schema import tables
-from actorjobs._store.schema.bulk import delete_among, delete_rows
+from actorjobs._store.schema.bulk import (
+    delete_among,
+    delete_rows,
+    update_all,
+)
 from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, Conditions, as_indexed, batches, dependencies, limit_keys, runs
 from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
@@ -332,11 +335,10 @@ class Purger:
         begun = connection.scalars(query.where(among(batches.c.id, begun))).all()
         if not begun:
             return 0, pending, ()
-        values = [value for batch_id in begun for value in (batch_id, *callback_batch_ids(batch_id))]
-        members = select(runs.c.id, _is_shared()).where(among(runs.c.batch, values)).limit(self._limit)
+        members = select(runs.c.id, _is_shared()).where(among(runs.c.batch, with_callbacks(begun))).limit(self._limit)
         rows: Sequence[Any] = connection.execute(self._seek_members(members)).all()
-        if shared := [run_id for run_id, is_shared in rows if is_shared]:
-            connection.execute(update(runs).where(among(runs.c.id, shared)).values(batch=None))
+        shared = [run_id for run_id, is_shared in rows if is_shared]
+        update_all(connection, shared, batch=None)
         count = len(shared) + self._delete_runs(connection, [run_id for run_id, is_shared in rows if not is_shared])
         if count == self._limit or count < len(rows):
             return count, pending, begun

@@ -5,20 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from sqlalchemy import Connection, select, text, update
+from sqlalchemy import Connection, select, text
 
 from actorjobs._model.run import RunState
 from actorjobs._store.context import (
     Repository,
     StoreContext,
+    build_events,
     finished_digest,
-    record_event,
+    record_events,
     writes,
 )
 from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.purge import Periods, Purger
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import PurgeResult
+from actorjobs._store.schema.bulk import (
+    update_all,
+)
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import (
     WAITING_SQL,
@@ -50,12 +54,9 @@ class Retention(Repository):
         query = force_index(overdue, runs, "actorjobs_runs_expiring")
         rows = reinstate_superseded(connection, connection.execute(query).mappings().all())
         rows = reopen_superseded(connection, rows, now)
-        ids = [row["id"] for row in rows]
-        if ids:
-            values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
-            digest = finished_digest(connection)
-            connection.execute(update(runs).where(runs.c.id.in_(ids)).values(**values, unique_digest=digest))
-            record_event(connection, rows, "expired", RunState.EXPIRED, now)
+        values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
+        update_all(connection, (row["id"] for row in rows), **values, unique_digest=finished_digest(connection))
+        record_events(connection, build_events(rows, "expired", RunState.EXPIRED, now))
         return [replace(row_to_summary(row), state=RunState.EXPIRED) for row in rows]
 
     async def purge(self, keep: Periods, limit: int) -> PurgeResult:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from sqlalchemy import Connection, bindparam, select
 
+from actorjobs._model.claims import Fence
+from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import among, force_index
 from actorjobs._store.schema.tables import runs
@@ -24,7 +26,7 @@ _LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_lo
 
 
 def lock_runs(
-    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
+    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool = True
 ) -> tuple[dict[str, Row], set[str]]:
     """Lock these runs in ID order, and return their rows and the skipped IDs."""
     parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
@@ -33,3 +35,10 @@ def lock_runs(
     locked: dict[str, Row] = {row["id"]: sanitize_row(runs, row)[0] for row in rows}
     existing = connection.execute(_RUNS, parameters).scalars() if skip_locked and len(locked) < len(run_ids) else ()
     return locked, set(existing).difference(locked)
+
+
+def is_owned(fence: Fence, locked: Mapping[str, Row]) -> bool:
+    """Return `True` if an attempt still owns its run, which must be among the locked runs."""
+    run = locked.get(fence.run_id)
+    owner = (RunState.RUNNING, fence.attempt, fence.owner)
+    return run is not None and (run["state"], run["attempt"], run["claimed_by"]) == owner

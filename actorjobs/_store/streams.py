@@ -5,19 +5,23 @@ from __future__ import annotations
 import operator
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, desc, insert, or_, select, update
+from sqlalchemy import Connection, desc, insert, or_, select
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.claims import Fence
-from actorjobs._model.run import RunState
 from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, writes
-from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import update_runs
+from actorjobs._store.run_locks import is_owned, lock_runs
+from actorjobs._store.schema.bulk import (
+    insert_rows,
+    update_all,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked
@@ -66,32 +70,23 @@ class StreamStore(Repository):
 
     async def append_in(self, fence: Fence, segments: Sequence[Segment], tx: Transaction) -> bool:
         """Store segments in the caller's transaction. See `append`."""
-        [result] = await self._user_transactions.run(
-            tx, lambda connection: self._append(connection, [(fence, segments)])
-        )
+        [result] = await self._user_transactions.run(tx, partial(self._append, items=[(fence, segments)]))
         return result is True
 
     def _append(
         self, connection: Connection, items: Sequence[tuple[Fence, Sequence[Segment]]]
     ) -> list[bool | RowLocked]:
-        locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in items}, skip_locked=True)
+        locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in items})
         heads = self._read_heads(connection, "seq", locked)
-        results: list[bool | RowLocked] = []
         rows: list[dict[str, Any]] = []
         for fence, segments in items:
-            run = locked.get(fence.run_id)
-            owner = (RunState.RUNNING, fence.attempt, fence.owner)
-            is_owned = run is not None and (run["state"], run["attempt"], run["claimed_by"]) == owner
-            results.append(RowLocked() if fence.run_id in skipped else is_owned)
-            if is_owned:
+            if is_owned(fence, locked):
                 head = heads[fence.run_id]
                 new = [segment for segment in segments if segment.seq > (head["seq"] or 0)]
                 rows += _to_rows(self._context, {**head, "job": fence.job}, new)
-        if rows:
-            connection.execute(insert(streams), rows)
-        if started := [row["run_id"] for row in rows if row["seq"] == 1]:
-            connection.execute(update(runs).where(among(runs.c.id, started)).values(has_stream=True))
-        return results
+        insert_rows(connection, insert(streams), rows)
+        update_all(connection, (row["run_id"] for row in rows if row["seq"] == 1), has_stream=True)
+        return [RowLocked() if fence.run_id in skipped else is_owned(fence, locked) for fence, _ in items]
 
     def _read_heads(self, connection: Connection, column: str, run_ids: Collection[str]) -> Mapping[str, Row]:
         """Return each run with one column of the newest row in its stream."""
@@ -151,8 +146,7 @@ def rewind_stream(context: StoreContext, connection: Connection, run: Row, steps
     if run["has_stream"] and steps:
         stream = _load(context, connection, run["id"])
         stream.rewind(steps)
-        if rows := _to_rows(context, run, stream.take()):
-            connection.execute(insert(streams), rows)
+        insert_rows(connection, insert(streams), _to_rows(context, run, stream.take()))
 
 
 def copy_stream(

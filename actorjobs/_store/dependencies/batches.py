@@ -26,10 +26,10 @@ from sqlalchemy import (
     Connection,
     Integer,
     String,
+    Update,
     and_,
     bindparam,
     case,
-    delete,
     exists,
     func,
     literal,
@@ -64,7 +64,14 @@ from actorjobs._store.dependencies.graph import (
 )
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.reports import BatchFlow
-from actorjobs._store.schema.bulk import Change, fetch_among, lock_rows, update_rows
+from actorjobs._store.schema.bulk import (
+    Change,
+    delete_among,
+    fetch_among,
+    lock_rows,
+    update_all,
+    update_rows,
+)
 from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_text, is_found, unindexed
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows
@@ -83,6 +90,11 @@ It prevents code that refills the batch from setting the callbacks a second time
 def callback_batch_ids(batch_id: str) -> list[str]:
     """Return the values of the `batch` column for the callback runs of a batch."""
     return [f"{kind}:{batch_id}" for kind in CALLBACKS]
+
+
+def with_callbacks(batch_ids: Iterable[str]) -> list[str]:
+    """Return the values of the `batch` column for the members and the callback runs of batches."""
+    return [value for batch_id in batch_ids for value in (batch_id, *callback_batch_ids(batch_id))]
 
 
 LIVE = sorted({RunState.RUNNING, *WAITING})
@@ -147,17 +159,13 @@ class BatchStore(Repository):
         for row in envelopes_to_rows([envelope for envelopes in callbacks.values() for envelope in envelopes]):
             if isinstance(row, Exception):
                 raise row
-        is_open = (
-            batches.c.id == batch_id,
-            batches.c.namespace == self._context.namespace,
-            batches.c.sealed_at.is_(None),
-        )
+        update_unsealed = self._update(batch_id).where(batches.c.sealed_at.is_(None))
         for kind, envelopes in callbacks.items():
             calls = batches.c[f"{kind}_calls"]
             new = encode([envelope.model_dump(mode="json") for envelope in envelopes], what=f"the callbacks of {kind}")
             new = self._context.cipher.encrypt_calls({envelope.job for envelope in envelopes}, batch_id, new)
             is_not_dispatched = or_(calls.is_(None), calls != CALLED)
-            connection.execute(update(batches).where(*is_open, is_not_dispatched).values({calls: new}))
+            connection.execute(update_unsealed.where(is_not_dispatched).values({calls: new}))
 
     @writes
     def wait_for_dispatches(self, connection: Connection, batch_id: str) -> None:
@@ -171,16 +179,10 @@ class BatchStore(Repository):
     @writes
     def seal(self, connection: Connection, batch_id: str) -> None:
         """Seal a batch so that it can finish. Do nothing if it is already sealed."""
-        conditions = (
-            batches.c.id == batch_id,
-            batches.c.namespace == self._context.namespace,
-            batches.c.sealed_at.is_(None),
-        )
+        update_unsealed = self._update(batch_id).where(batches.c.sealed_at.is_(None))
         # A batch that was canceled while it was being filled may have finished already.
         state = case((batches.c.ended_at.is_(None), BatchState.RUNNING.value), else_=batches.c.state)
-        connection.execute(
-            update(batches).where(*conditions).values(sealed_at=self._context.now(connection), state=state)
-        )
+        connection.execute(update_unsealed.values(sealed_at=self._context.now(connection), state=state))
 
     @writes
     def cancel(self, connection: Connection, batch_id: str) -> None:
@@ -189,16 +191,10 @@ class BatchStore(Repository):
         A canceled batch that was not sealed can be filled again after a retry. See
         `DependencyStore.resume`.
         """
-        conditions = (
-            batches.c.id == batch_id,
-            batches.c.namespace == self._context.namespace,
-            batches.c.ended_at.is_(None),
-        )
+        update_unfinished = self._update(batch_id).where(batches.c.ended_at.is_(None))
         # Keep the first time, because `restore_dependents` skips the runs that were canceled before it.
         canceled_at = func.coalesce(batches.c.canceled_at, literal(self._context.now(connection), UtcDateTime()))
-        connection.execute(
-            update(batches).where(*conditions).values(canceled_at=canceled_at, state=BatchState.RUNNING.value)
-        )
+        connection.execute(update_unfinished.values(canceled_at=canceled_at, state=BatchState.RUNNING.value))
 
     @writes
     def hold(self, connection: Connection, batch_id: str, seconds: float) -> None:
@@ -207,8 +203,10 @@ class BatchStore(Repository):
         This is used while many of its runs are being retried. Pass 0 to end the hold.
         """
         until = self._context.now(connection) + timedelta(seconds=seconds) if seconds else None
-        conditions = batches.c.id == batch_id, batches.c.namespace == self._context.namespace
-        connection.execute(update(batches).where(*conditions).values(held_until=until))
+        connection.execute(self._update(batch_id).values(held_until=until))
+
+    def _update(self, batch_id: str) -> Update:
+        return update(batches).where(batches.c.id == batch_id, batches.c.namespace == self._context.namespace)
 
     @reads
     def count(self, connection: Connection, tenant: str) -> int:
@@ -234,16 +232,13 @@ class BatchStore(Repository):
         """
         shared = connection.execute(_shared_runs(self._context, tenant).order_by(runs.c.id).with_for_update()).all()
         _add_deleted(connection, "deleted_failed", [row.batch for row in shared])
-        for page in batched(shared, BATCH_SIZE):
-            run_ids = [row.id for row in page]
-            connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(batch=None))
+        update_all(connection, (row.id for row in shared), batch=None)
         query = select(batches.c.id).where(batches.c.namespace == self._context.namespace, batches.c.tenant == tenant)
         ids = connection.execute(query.with_for_update()).scalars().all()
         for chunk in batched(ids, BATCH_SIZE):
-            batch_values = [value for batch_id in chunk for value in (batch_id, *callback_batch_ids(batch_id))]
-            connection.execute(update(runs).where(runs.c.batch.in_(batch_values)).values(batch=None))
-            connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(chunk)))
-            connection.execute(delete(batches).where(batches.c.id.in_(chunk)))
+            connection.execute(update(runs).where(runs.c.batch.in_(with_callbacks(chunk))).values(batch=None))
+        delete_among(connection, dependencies.c.dependent_id, ids)
+        delete_among(connection, batches.c.id, ids)
         return len(ids)
 
     async def get(self, batch_id: str) -> BatchInfo:
@@ -313,11 +308,8 @@ class BatchStore(Repository):
     @reads
     def list_adopted_runs(self, connection: Connection, batch_id: str) -> Sequence[str]:
         """Return the IDs of the runs that existed before they were added to a batch."""
-        return (
-            connection.execute(select(dependencies.c.depends_on_id).where(dependencies.c.dependent_id == batch_id))
-            .scalars()
-            .all()
-        )
+        query = select(dependencies.c.depends_on_id).where(dependencies.c.dependent_id == batch_id)
+        return connection.scalars(query).all()
 
     @reads
     def list_failed_runs(self, connection: Connection, batch_ids: Sequence[str]) -> Sequence[str]:
@@ -328,8 +320,7 @@ class BatchStore(Repository):
         failed = select(runs.c.id, runs.c.order_key, *(value.label(name) for name, value in POSITION.items()))
         failed = failed.where(runs.c.state.in_(FAILED), runs.c.replayed_as.is_(None)).order_by(runs.c.id)
         adopted = failed.join(dependencies, dependencies.c.depends_on_id == runs.c.id)
-        values = (value for batch_id in batch_ids for value in (batch_id, *callback_batch_ids(batch_id)))
-        rows = fetch_among(connection, failed, runs.c.batch, values)
+        rows = fetch_among(connection, failed, runs.c.batch, with_callbacks(batch_ids))
         rows += fetch_among(connection, adopted, dependencies.c.dependent_id, batch_ids)
         ordered = [row for row in rows if row["order_key"]]
         ordered.sort(key=lambda row: (row["order_at"], row["order_inserted_at"], row["insert_seq"] or 0, row["id"]))
@@ -748,15 +739,9 @@ def seal_abandoned_batches(context: StoreContext, connection: Connection, run_id
     The batches continue with the runs that they already have.
     """
     within = batches.c.key.between(min(run_ids), f"{max(run_ids)}:~")  # The range lets the query use the index.
-    conditions = (
-        batches.c.namespace == context.namespace,
-        within,
-        func.substr(batches.c.key, 1, RUN_ID_LENGTH).in_(run_ids),
-    )
-    unsealed = (
-        connection.execute(select(batches.c.id).where(*conditions, batches.c.sealed_at.is_(None))).scalars().all()
-    )
-    if unsealed:
+    query = select(batches.c.id).where(batches.c.namespace == context.namespace, within, batches.c.sealed_at.is_(None))
+    prefix = func.substr(batches.c.key, 1, RUN_ID_LENGTH)
+    if unsealed := [row["id"] for row in fetch_among(connection, query, prefix, run_ids)]:
         values = {"sealed_at": context.now(connection), "state": BatchState.RUNNING.value}
         connection.execute(update(batches).where(among(batches.c.id, unsealed)).values(**values))
         resume_batches(connection, unsealed)

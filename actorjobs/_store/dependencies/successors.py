@@ -12,16 +12,24 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, case, select, update
+from sqlalchemy import Connection, case, select
 
 from actorjobs._model.journal import MessageState
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, parse_batch_id
-from actorjobs._store.context import StoreContext, record_event
+from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.dependencies.batches import reopen_batches, transfer_batches
 from actorjobs._store.dependencies.graph import Upstream, find_dependents, select_dependents
 from actorjobs._store.limits.positions import is_holder, pass_positions
-from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, lock_rows, update_rows, update_runs
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    insert_rows,
+    replace_values,
+    update_all,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row, read_json_column
 
@@ -98,14 +106,9 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     # `overlap=` must check the run that now does the schedule's work.
     query = select(schedules.c.name, schedules.c.last_run).where(schedules.c.namespace == context.namespace)
     scheduled = fetch_among(connection, query, schedules.c.last_run, new_ids)
-    update_rows(
-        connection,
-        schedules,
-        (
-            ({"namespace": context.namespace, "name": row["name"]}, {"last_run": new_ids[row["last_run"]]})
-            for row in scheduled
-        ),
-    )
+    in_namespace = {"namespace": context.namespace}
+    changes = ((in_namespace | {"name": row["name"]}, {"last_run": new_ids[row["last_run"]]}) for row in scheduled)
+    update_rows(connection, schedules, changes)
     inserted = context.fetch_by_id(connection, _KEYS, (new_id for _, new_id in successors))
     links: dict[str, Row] = {}
     failed: dict[str, tuple[Row, str]] = {}
@@ -122,13 +125,9 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     pairs = list(failed.values())
     if ordered := [(old, new_id) for old, new_id in pairs if inserted[new_id]["replay_of"] or is_holder(old)]:
         pass_positions(connection, ordered, context.now(connection))
-    unread = {"state": MessageState.PENDING.value}
-    update_rows(
-        connection,
-        messages,
-        (({"recipient_id": old["id"], **unread}, {"recipient_id": new_id}) for old, new_id in pairs),
-    )
-    transfer_batches(context, connection, {old["id"]: new_id for old, new_id in pairs})
+    moved = {old["id"]: new_id for old, new_id in pairs}
+    replace_values(connection, messages.c.recipient_id, moved, state=MessageState.PENDING.value)
+    transfer_batches(context, connection, moved)
     transfer_relations(context, connection, pairs)
 
 
@@ -158,8 +157,7 @@ def block_again(connection: Connection, run_ids: Collection[str], now: datetime)
         "unique_digest": None,
         "order_key": None,
     }
-    if run_ids:
-        connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(**values))
+    update_all(connection, run_ids, **values)
 
 
 class CascadeReason(str):
@@ -202,7 +200,7 @@ def restore_dependents(connection: Connection, causes: Sequence[Row], now: datet
         if restored:
             block_again(connection, frontier, now)
             reopen_batches(connection, restored)
-            record_event(connection, restored, "reopened", RunState.SCHEDULED, now)
+            record_events(connection, build_events(restored, "reopened", RunState.SCHEDULED, now))
 
 
 def transfer_relations(context: StoreContext, connection: Connection, successors: Sequence[tuple[Row, str]]) -> None:
@@ -211,18 +209,12 @@ def transfer_relations(context: StoreContext, connection: Connection, successors
         reopen_batches(connection, failed)
         restore_dependents(connection, failed, context.now(connection))
     without_batch = select(runs.c.id).where(runs.c.batch.is_(None))
-    free = {
-        row["id"]
-        for row in lock_rows(connection, without_batch, (new_id for old, new_id in successors if old["batch"]))
-    }
+    free = context.fetch_by_id(connection, without_batch, (new for old, new in successors if old["batch"]), lock=True)
     # A run can be in only one batch, so `substitute` makes the batches of the other runs adopt it.
     joined = {new_id: old for old, new_id in reversed(successors) if old["batch"] and new_id in free}
     update_runs(connection, {new_id: {"batch": old["batch"]} for new_id, old in joined.items()})
-    substitute(
-        context,
-        connection,
-        [({**old, "batch": None} if joined.get(new_id) is old else old, new_id) for old, new_id in successors],
-    )
+    remaining = [({**old, "batch": None} if joined.get(new_id) is old else old, new_id) for old, new_id in successors]
+    substitute(context, connection, remaining)
 
 
 def substitute(context: StoreContext, connection: Connection, successors: Sequence[tuple[Row, str]]) -> None:
@@ -233,10 +225,8 @@ def substitute(context: StoreContext, connection: Connection, successors: Sequen
     if not successors:
         return
     new_ids = {old["id"]: new_id for old, new_id in successors}
-    update_runs(
-        connection,
-        {old_id: {"replayed_as": new_id, "error_group": None, "batch": None} for old_id, new_id in new_ids.items()},
-    )
+    cleared = {"error_group": None, "batch": None}
+    update_runs(connection, {old_id: {"replayed_as": new_id, **cleared} for old_id, new_id in new_ids.items()})
     add_to_batches(context, connection, [(old["batch"], new_id) for old, new_id in successors if old["batch"]])
     dependents = find_dependents(connection, {*new_ids, *new_ids.values()})
     inheriting = (new_id for old_id, new_id in new_ids.items() if dependents[old_id])
@@ -250,11 +240,7 @@ def substitute(context: StoreContext, connection: Connection, successors: Sequen
         )
         dependents[new_id] |= dependents[old_id]
     delete_rows(connection, dependencies, repeated)
-    update_rows(
-        connection,
-        dependencies,
-        (({"depends_on_id": old_id}, {"depends_on_id": new_id}) for old_id, new_id in new_ids.items()),
-    )
+    replace_values(connection, dependencies.c.depends_on_id, new_ids)
 
 
 def add_to_batches(context: StoreContext, connection: Connection, members: Sequence[tuple[str, str]]) -> None:

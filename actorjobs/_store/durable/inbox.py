@@ -23,7 +23,12 @@ from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, wake_unless_lost
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    insert_rows,
+    update_by_id,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
@@ -214,8 +219,7 @@ def _send(
             if run_id is not None and message.key:
                 keys.add((run_id, message.key))
             results.append(Delivery(run_id))
-    if rows:
-        connection.execute(insert(messages), rows)
+    insert_rows(connection, insert(messages), rows)
     due = {attempt.run_id: attempt for attempt in _wake_recipients(context, connection, rows, locked, now)}
     return [
         result._replace(due=due.pop(result.run_id or "", None)) if isinstance(result, Delivery) else result
@@ -334,7 +338,7 @@ def adopt_messages(context: StoreContext, connection: Connection, run_ids: Colle
     query = _select_early(context)
     if run_ids is None:
         run_ids = set(connection.execute(query.with_only_columns(runs.c.id).limit(BATCH_SIZE)).scalars())
-        run_ids = lock_runs(context, connection, run_ids, skip_locked=True)[0]
+        run_ids = lock_runs(context, connection, run_ids)[0]
     rows = connection.execute(query.where(among(runs.c.id, run_ids))).mappings().all() if run_ids else ()
     if not rows:
         return []
@@ -350,7 +354,5 @@ def adopt_messages(context: StoreContext, connection: Connection, run_ids: Colle
             adopted.append(row)
     delete_rows(connection, messages, repeated)
     cleared = {"run_key": None, "expires_at": None}
-    update_rows(
-        connection, messages, (({"id": row["id"]}, {"recipient_id": row["recipient_id"], **cleared}) for row in adopted)
-    )
+    update_by_id(connection, messages, {row["id"]: {"recipient_id": row["recipient_id"], **cleared} for row in adopted})
     return _wake_recipients(context, connection, adopted, locked, context.now(connection))

@@ -41,8 +41,15 @@ from actorjobs._store.durable.rewind import load_recovery
 from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
-from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_rows, update_runs
+from actorjobs._store.run_locks import is_owned, lock_runs
+from actorjobs._store.schema.bulk import (
+    MAX_LIST_SIZE,
+    delete_rows,
+    fetch_among,
+    update_all,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -169,7 +176,7 @@ class JournalStore(Repository):
         results: dict[str | None, str] = {}
         for page in batched(sorted(awaited), MAX_LIST_SIZE):
             for run_id, _, result in read_fresh(connection, _RESULTS, page, _has_succeeded):
-                results[run_id] = (result if cipher.keys is None else cipher.decrypt(run_id, result)) or "null"
+                results[run_id] = cipher.decrypt(run_id, result) or "null"
         for own in entries.values() if results else ():
             own[:] = [entry._replace(result=results.get(entry.other_run, entry.result)) for entry in own]
         return entries
@@ -236,23 +243,21 @@ class JournalStore(Repository):
         self, connection: Connection, requests: Sequence[tuple[Fence, Mapping[str, str | None]]]
     ) -> Sequence[bool | RowLocked]:
         """Change the roles of entries, and return whether each attempt still owns its run."""
-        locked, skipped = lock_runs(
-            self._context, connection, {fence.run_id for fence, _ in requests}, skip_locked=True
-        )
+        locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in requests})
         changes = {
             (fence.run_id, name): ({"run_id": fence.run_id, "name": name}, {"role": role and str(role)})
             for fence, roles in requests
-            if _is_owned(fence, locked)
+            if is_owned(fence, locked)
             for name, role in roles.items()
         }
         update_rows(connection, steps, changes.values())
-        return [RowLocked() if fence.run_id in skipped else _is_owned(fence, locked) for fence, _ in requests]
+        return [RowLocked() if fence.run_id in skipped else is_owned(fence, locked) for fence, _ in requests]
 
     @writes
     def fail_running_steps(self, connection: Connection, fence: Fence, error: str) -> bool:
         """Fail the steps that a lost attempt was running, and return whether it has a failed step."""
         is_step = steps.c.run_id == fence.run_id, steps.c.kind.in_([kind.value for kind in STEP_KINDS])
-        if _is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=True)[0]):
+        if is_owned(fence, lock_runs(self._context, connection, [fence.run_id])[0]):
             values = {
                 "state": StepState.FAILED.value,
                 "attempt": fence.attempt,
@@ -276,9 +281,7 @@ class JournalStore(Repository):
         if not (connection.scalar(select(exists().where(*done))) and connection.scalar(owned)):
             return claim
         forgiven = claim.forgiven_losses + claim.lost_attempts
-        connection.execute(
-            update(runs).where(runs.c.id == claim.run_id).values(lost_attempts=0, forgiven_losses=forgiven)
-        )
+        update_all(connection, [claim.run_id], lost_attempts=0, forgiven_losses=forgiven)
         return replace(claim, lost_attempts=0, forgiven_losses=forgiven)
 
     @writes
@@ -293,8 +296,8 @@ class JournalStore(Repository):
                 cannot be decrypted.
         """
         context = self._context
-        locked, skipped = lock_runs(context, connection, {fence.run_id for fence, _ in requests}, skip_locked=True)
-        owned = [(fence, wait) for fence, wait in requests if _is_owned(fence, locked)]
+        locked, skipped = lock_runs(context, connection, {fence.run_id for fence, _ in requests})
+        owned = [(fence, wait) for fence, wait in requests if is_owned(fence, locked)]
         keyed = {fence.run_id for fence, wait in owned if wait.messages and locked[fence.run_id]["idempotency_key"]}
         if keyed:
             adopt_messages(context, connection, keyed)
@@ -345,7 +348,7 @@ class JournalStore(Repository):
         Returns:
             `False` if another attempt owns the run.
         """
-        if not _is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=False)[0]):
+        if not is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=False)[0]):
             return False
         of_wait = messages.c.recipient_id == fence.run_id, messages.c.received_by == entry.name
         stored = select(steps.c.hidden_fields).where(steps.c.run_id == fence.run_id, steps.c.name == entry.name)
@@ -390,12 +393,6 @@ def _has_succeeded(run: Any) -> bool:
 
 def _version(item: tuple[Fence, Entry]) -> tuple[int, int]:
     return item[0].attempt, item[1].seq
-
-
-def _is_owned(fence: Fence, locked: Mapping[str, Row]) -> bool:
-    run = locked.get(fence.run_id)
-    owner = (RunState.RUNNING, fence.attempt, fence.owner)
-    return run is not None and (run["state"], run["attempt"], run["claimed_by"]) == owner
 
 
 def _row_to_record(row: Row, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
@@ -448,8 +445,7 @@ class SuspensionHook:
         if continued:
             _start_generations(connection, continued, self._context.now(connection))
         if woken:
-            due = {"state": RunState.QUEUED.value, "available_at": self._context.now(connection)}
-            connection.execute(update(runs).where(among(runs.c.id, woken)).values(due))
+            update_all(connection, woken, state=RunState.QUEUED.value, available_at=self._context.now(connection))
         return woken
 
 
@@ -479,4 +475,4 @@ def _start_generations(connection: Connection, continued: Sequence[tuple[Row, Ro
     delete_rows(connection, messages, ({"id": row["id"]} for row in old if row["key"] is None))
     only_key = {"value": "", "received_by": None, "expires_at": now + KEY_RETENTION}
     update_rows(connection, messages, (({"id": row["id"]}, only_key) for row in old if row["key"] is not None))
-    record_events(connection, history)
+    record_events(connection, *history)

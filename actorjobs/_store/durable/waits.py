@@ -26,7 +26,12 @@ from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
-from actorjobs._store.schema.bulk import delete_rows, fetch_among, update_rows
+from actorjobs._store.schema.bulk import (
+    delete_rows,
+    fetch_among,
+    insert_rows,
+    update_by_id,
+)
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row
@@ -63,8 +68,8 @@ class WaitGroup:
         )
         """The oldest messages that no wait has taken, by run ID and message name."""
         self._now = cache(partial(context.now, connection))
-        self._received: dict[str, str] = {}
-        """The name of the wait that receives each message, by message ID."""
+        self._received: dict[str, Row] = {}
+        """The new values of each received message, by message ID."""
         self._unregistered: list[tuple[str, str]] = []
         self._registered: list[dict[str, Any]] = []
 
@@ -139,7 +144,7 @@ class WaitGroup:
             return entry
         source = first.entry.source or ""
         if first.message_id is not None:
-            self._received[first.message_id] = entry.name
+            self._received[first.message_id] = {"state": RECEIVED, "received_by": entry.name}
             del self._inboxes[fence.run_id, source][0]  # Another branch may wait for the same name.
         elif first.entry.state == StepState.DONE:
             self._register(fence, entry, source, first.entry.other_run, KEEPS_RESULT)
@@ -176,14 +181,9 @@ class WaitGroup:
 
     def write(self) -> None:
         """Update the messages and the registered waits according to the decisions."""
-        changes = (
-            ({"id": message_id}, {"state": RECEIVED, "received_by": name})
-            for message_id, name in self._received.items()
-        )
-        update_rows(self._connection, messages, changes)
+        update_by_id(self._connection, messages, self._received)
         unregister(self._connection, self._unregistered)
-        if self._registered:
-            self._connection.execute(self._context.dialect.insert_or_ignore(waits), self._registered)
+        insert_rows(self._connection, self._context.dialect.insert_or_ignore(waits), self._registered)
 
 
 def find_deadlocks(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 
-from sqlalchemy import Connection, or_, select, update
+from sqlalchemy import Connection, or_, select
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageState
@@ -20,8 +20,12 @@ from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import fetch_among, update_rows
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.bulk import (
+    fetch_among,
+    update_all,
+    update_rows,
+)
+from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row
 
@@ -31,27 +35,19 @@ _LOST = select(runs.c.id).where(
     attempts.c.run_id == runs.c.id, attempts.c.number == runs.c.attempt, attempts.c.outcome == Outcome.LOST.value
 )
 
-_PENDING_MESSAGE = (
-    select(messages.c.id)
-    .where(
-        messages.c.recipient_id == waits.c.run_id,
-        messages.c.state == MessageState.PENDING.value,
-        messages.c.name == waits.c.source,
-    )
-    .limit(1)
-    .scalar_subquery()
+_PENDING_MESSAGES = select(messages.c.id).where(
+    messages.c.recipient_id == waits.c.run_id,
+    messages.c.state == MessageState.PENDING.value,
+    messages.c.name == waits.c.source,
 )
-_READY = select(waits.c.run_id, waits.c.name).where(
-    among(waits.c.run_id), or_(waits.c.state == SIGNALED, waits.c.awaited_id.is_(None) & _PENDING_MESSAGE.is_not(None))
-)
+_HAS_MESSAGE = waits.c.awaited_id.is_(None) & is_found(_PENDING_MESSAGES)
+_READY = select(waits.c.run_id, waits.c.name).where(among(waits.c.run_id), or_(waits.c.state == SIGNALED, _HAS_MESSAGE))
 
 
 def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
     """Make the suspended runs among these locked runs due, and return their attempts."""
     suspended = [row for row in rows if row["state"] in SUSPENDED_STATES and now < row["available_at"] < BLOCKED_UNTIL]
-    if suspended:
-        due = update(runs).where(among(runs.c.id, [row["id"] for row in suspended]))
-        connection.execute(due.values(available_at=now, partition_key="", seq=runs.c.seq + 1))
+    update_all(connection, (row["id"] for row in suspended), available_at=now, partition_key="", seq=runs.c.seq + 1)
     return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in suspended]
 
 
@@ -90,7 +86,7 @@ def signal_waits(
         .limit(BATCH_SIZE)
     )
     pairs = connection.execute(query if ended is None else query.where(among(waits.c.awaited_id, ended))).all()
-    locked, _ = lock_runs(context, connection, {run_id for run_id, _ in pairs}, skip_locked=True)
+    locked, _ = lock_runs(context, connection, {run_id for run_id, _ in pairs})
     signaled = [{"run_id": run_id, "awaited_id": awaited_id} for run_id, awaited_id in pairs if run_id in locked]
     if not signaled:
         return [], {awaited_id for _, awaited_id in pairs}

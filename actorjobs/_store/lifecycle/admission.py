@@ -137,17 +137,13 @@ class _Result:
 
     def _record_dispatchers(self) -> None:
         """Record the admin API users who dispatched the new runs."""
-        names = {
-            row["id"]: envelope.dispatched_by for envelope, row in self.inserted if envelope.dispatched_by is not None
-        }
-        if names:
-            accept = partial(
-                build_events, event="accepted", state=RunState.QUEUED, now=self.context.now(self.connection)
-            )
-            record_events(
-                self.connection,
-                (accept([{"id": run_id, "attempt": 0}], principal=name) for run_id, name in names.items()),
-            )
+        now = self.context.now(self.connection)
+        events = (
+            build_events([{"id": row["id"], "attempt": 0}], "accepted", RunState.QUEUED, now, principal=name)
+            for envelope, row in self.inserted
+            if (name := envelope.dispatched_by) is not None
+        )
+        record_events(self.connection, *events)
 
     def restore_keys(self, indexes: Iterable[int]) -> None:
         holders = [self.released.pop(index).holder for index in indexes if index in self.released]
@@ -158,13 +154,14 @@ class _Result:
             taken = {row["idempotency_key"] for _, row in self.inserted}
             free = [index for index, (holder, _) in self.released.items() if holder["idempotency_key"] not in taken]
             self.restore_keys(index for index in free if isinstance(self.results[index], Exception))
-            record_events(self.connection, (release.events for release in self.released.values()))
+            record_events(self.connection, *(release.events for release in self.released.values()))
         self._renew_keys((row["id"], envelope) for envelope, row in self.inserted)
         take_over(self.context, self.connection, self.successors)
         for envelope, row in self.inserted if self.successors else ():
             if envelope.replay_of is not None and envelope.replay_from is not None:
                 copy_journal(self.context, self.connection, envelope.replay_from, envelope.replay_of, row["id"])
-        self._record_dispatchers()
+        if any(envelope.dispatched_by is not None for envelope, _ in self.inserted):
+            self._record_dispatchers()
         supersede(self.context, self.connection, self.inserted)
         replace(self.context, self.connection, self.replacements)
         self._renew_keys((duplicate["id"], envelope) for duplicate, (envelope, _) in self.replacements)

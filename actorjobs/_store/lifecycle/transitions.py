@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, case, literal, select, update
+from sqlalchemy import Connection, case, literal, select
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import RESPONSE_ROLES
@@ -16,7 +16,6 @@ from actorjobs._store.context import (
     StoreContext,
     build_events,
     finished_digest,
-    record_event,
     record_events,
     sanitize_text,
 )
@@ -39,7 +38,10 @@ from actorjobs._store.lifecycle.uniqueness import (
     supersede_older,
 )
 from actorjobs._store.limits.positions import is_holder, pin
-from actorjobs._store.schema.bulk import update_runs
+from actorjobs._store.schema.bulk import (
+    update_all,
+    update_runs,
+)
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
@@ -93,14 +95,14 @@ def cancel(
         if not is_cascade:  # A retry of its dependency must not restore a blocked run.
             ended["cancel_forced_at"] = case((runs.c.available_at >= BLOCKED_UNTIL, literal(now, UtcDateTime())))
         _change_all(connection, finished, **ended, unique_digest=finished_digest(connection))
-        record_event(connection, finished, "canceled", RunState.CANCELED, now, reason, by)
+        record_events(connection, build_events(finished, "canceled", RunState.CANCELED, now, reason, by))
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
         _change_all(connection, requested, **values, reason=sanitize_text(reason))
         wake(connection, requested, now)
     for state in {row["state"] for row in requested}:
         group = [row for row in requested if row["state"] == state]
-        record_event(connection, group, "cancel_requested", RunState(state), now, reason, by)
+        record_events(connection, build_events(group, "cancel_requested", RunState(state), now, reason, by))
     return [*({**row, "state": RunState.CANCELED.value} for row in finished), *requested]
 
 
@@ -112,7 +114,7 @@ def finish_blocked(
         reinstate_superseded(connection, rows)
     _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
     update_runs(connection, {row["id"]: {"reason": sanitize_text(reasons[row["id"]])} for row in rows})
-    record_events(connection, (build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
+    record_events(connection, *(build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
 
 
 def reopen(
@@ -129,8 +131,7 @@ def reopen(
         An error by run ID for each run that was not reopened, because it has a
             successor or another run holds its unique key.
     """
-    newer = {row["replayed_as"] for row in rows} - {None}
-    existing = set(connection.execute(select(runs.c.id).where(runs.c.id.in_(newer))).scalars()) if newer else ()
+    existing = context.fetch_by_id(connection, select(runs.c.id), filter(None, (row["replayed_as"] for row in rows)))
     rejected = {
         row["id"]: _replaced_error(row["id"], row["replayed_as"]) for row in rows if row["replayed_as"] in existing
     }
@@ -140,18 +141,15 @@ def reopen(
     unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in blocked]
     rejected |= _reacquire_unique_keys(context, connection, unique)
     done = [row for row in rows if row["id"] not in rejected]
-    if unblocked := [row for row in done if row["id"] not in blocked]:
-        _change_all(connection, unblocked, **reopened_values(now))
+    _change_all(connection, [row for row in done if row["id"] not in blocked], **reopened_values(now))
     if done:
         reopen_batches(connection, done)
         restore_dependents(connection, done, now)
-    delayed = _restore_delays(connection, done, now)
-    for state, group in (
-        (RunState.QUEUED, [row for row in done if row["id"] not in delayed]),
-        (RunState.SCHEDULED, [row for row in done if row["id"] in delayed]),
-    ):
-        if group:
-            record_event(connection, group, "reopened", state, now, reason, by)
+    delayed = find_future_due_times(connection, done, now)
+    scheduled = {"state": RunState.SCHEDULED.value}
+    update_runs(connection, {run_id: {**scheduled, "available_at": at} for run_id, at in delayed.items()})
+    states = ((row, RunState.SCHEDULED if row["id"] in delayed else RunState.QUEUED) for row in done)
+    record_events(connection, *(build_events([row], "reopened", state, now, reason, by) for row, state in states))
     return rejected
 
 
@@ -162,16 +160,6 @@ def find_future_due_times(connection: Connection, rows: Sequence[Row], now: date
     for run_id in find_journaled(connection, due_times):
         del due_times[run_id]
     return due_times
-
-
-def _restore_delays(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
-    """Give reopened runs the due times that they had yet to reach, and return their IDs."""
-    due_times = find_future_due_times(connection, rows, now)
-    update_runs(
-        connection,
-        {run_id: {"state": RunState.SCHEDULED.value, "available_at": at} for run_id, at in due_times.items()},
-    )
-    return due_times.keys()
 
 
 def reschedule(
@@ -192,18 +180,14 @@ def reschedule(
             by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
     for state, group in by_state.items():
         _change_all(connection, group, state=state.value, available_at=due, partition_key="", seq=runs.c.seq + 1)
-        record_event(connection, group, "rescheduled", state, now, f"due {due.isoformat()}", by)
+        record_events(connection, build_events(group, "rescheduled", state, now, f"due {due.isoformat()}", by))
     return rejected
 
 
 def _block_dependents(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
     """Reopen the runs that still have dependencies as blocked, and return their IDs."""
-    query = (
-        select(dependencies.c.dependent_id)
-        .where(dependencies.c.dependent_id.in_([row["id"] for row in rows]))
-        .distinct()
-    )
-    blocked = connection.execute(query).scalars().all()
+    query = select(dependencies.c.dependent_id).distinct()
+    blocked = set(connection.scalars(query.where(among(dependencies.c.dependent_id, [row["id"] for row in rows]))))
     block_again(connection, blocked, now)
     return blocked
 
@@ -215,7 +199,7 @@ def _replaced_error(run_id: str, successor_id: str) -> DuplicateRun:
 
 
 def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> None:
-    connection.execute(update(runs).where(among(runs.c.id, [row["id"] for row in rows])).values(**values))
+    update_all(connection, (row["id"] for row in rows), **values)
 
 
 def _reacquire_unique_keys(

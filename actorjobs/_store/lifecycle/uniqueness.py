@@ -31,7 +31,15 @@ from actorjobs._store.context import StoreContext, build_events, fence_condition
 from actorjobs._store.dependencies.graph import find_dependents, find_journaled
 from actorjobs._store.dependencies.successors import KEY_COLUMNS, reopened_values, transfer_relations
 from actorjobs._store.limits.positions import pin
-from actorjobs._store.schema.bulk import Change, delete_rows, fetch_among, lock_rows, update_rows, update_runs
+from actorjobs._store.schema.bulk import (
+    Change,
+    delete_rows,
+    fetch_among,
+    lock_rows,
+    update_all,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import among, id_text
 from actorjobs._store.schema.tables import (
     LISTED_SQL,
@@ -170,15 +178,14 @@ def reopen_superseded(connection: Connection, withdrawn: Sequence[Row], now: dat
     if not older:
         return list(withdrawn)
     digests = {row["id"]: row["unique_digest"] for row in unstarted}
-    newer = update(runs).where(among(runs.c.id, [row["replayed_as"] for row in older]))
-    connection.execute(newer.values(unique_digest=finished_digest(connection)))
+    update_all(connection, (row["replayed_as"] for row in older), unique_digest=finished_digest(connection))
     rows = _reinstate(connection, older, withdrawn)
     pin(connection, older, now)
-    connection.execute(update(runs).where(among(runs.c.id, [row["id"] for row in older])).values(reopened_values(now)))
+    update_all(connection, (row["id"] for row in older), **reopened_values(now))
     update_runs(connection, {row["id"]: {"unique_digest": digests[row["replayed_as"]]} for row in older})
     reasons = ((row, f"run {row['replayed_as']} will not start") for row in older)
     record_events(
-        connection, (build_events([row], "reopened", RunState.QUEUED, now, reason) for row, reason in reasons)
+        connection, *(build_events([row], "reopened", RunState.QUEUED, now, reason) for row, reason in reasons)
     )
     return rows
 
@@ -283,7 +290,7 @@ def replace(context: StoreContext, connection: Connection, replacements: Sequenc
     if attempted:
         changed = {row["id"] for row, new in replacements if row["payload"] != new[1]["payload"]}
         _detach_attempts(context, connection, attempted, changed)
-    record_events(connection, history)
+    record_events(connection, *history)
 
 
 def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, Any]:
@@ -444,13 +451,12 @@ def yield_to_newer_run(fence: Fence, connection: Connection) -> bool:
     Returns:
         `True` if the run was superseded.
     """
-    current = runs
     other = runs.alias()
-    same_scope = (other.c[name] == current.c[name] for name in ("namespace", "tenant", "job"))
-    holds_key = other.c.unique_digest == func.replace(current.c.unique_digest, id_text(current.c.id), "q")
+    same_scope = (other.c[name] == runs.c[name] for name in ("namespace", "tenant", "job"))
+    holds_key = other.c.unique_digest == func.replace(runs.c.unique_digest, id_text(runs.c.id), "q")
     query = (
-        select(current.c.id)
-        .join(other, and_(*same_scope, holds_key, other.c.id != current.c.id))
+        select(runs.c.id)
+        .join(other, and_(*same_scope, holds_key, other.c.id != runs.c.id))
         .where(*fence_conditions(fence))
     )
     is_taken = connection.execute(query).first() is not None

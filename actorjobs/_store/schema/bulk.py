@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from sqlalchemy import Column, ColumnElement, Connection, Insert, Table
+from sqlalchemy import Column, ColumnElement, Connection, Insert, Table, update
 
 from actorjobs._store.schema.columns import ADAPTERS, Values, among, force_index
 from actorjobs._store.schema.tables import runs
@@ -48,9 +48,25 @@ def update_rows(connection: Connection, table: Table, changes: Iterable[Change])
     _write_rows(connection, table, (change for change in changes if change[1]))
 
 
+def update_by_id(connection: Connection, table: Table, values: Mapping[str, Values]) -> None:
+    """Give rows their new values, which are keyed by ID."""
+    update_rows(connection, table, (({"id": row_id}, values[row_id]) for row_id in sorted(values)))
+
+
 def update_runs(connection: Connection, values: Mapping[str, Values]) -> None:
-    """Give runs their new values, which are keyed by run ID."""
-    update_rows(connection, runs, (({"id": run_id}, values[run_id]) for run_id in sorted(values)))
+    update_by_id(connection, runs, values)
+
+
+def update_all(connection: Connection, run_ids: Iterable[str], **values: Any) -> None:
+    """Give runs the same new values, which may be SQL expressions."""
+    for page in batched(sorted(run_ids), MAX_LIST_SIZE):
+        connection.execute(update(runs).where(among(runs.c.id, page)).values(values))
+
+
+def replace_values(connection: Connection, column: Column[str], new_by_old: Mapping[str, str], **where: str) -> None:
+    """Replace values in a column that starts an index, in the rows that also have the `where` values."""
+    changes = (({column.name: old, **where}, {column.name: new}) for old, new in new_by_old.items())
+    update_rows(connection, column.table, changes)
 
 
 def delete_rows(connection: Connection, table: Table, matches: Iterable[Values]) -> None:
