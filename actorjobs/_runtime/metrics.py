@@ -17,8 +17,8 @@ from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
-from actorjobs._store.purge import Periods
 from actorjobs._store.reports import Backlog
+from actorjobs._store.retention import Periods
 from actorjobs._store.store import Store
 from actorjobs._tasks import Background, Periodic
 from actorjobs._worker.maintenance.retention import RETENTION_INTERVAL

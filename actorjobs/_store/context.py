@@ -124,6 +124,10 @@ class StoreContext:
         """Return the current time on the store's clock."""
         return self.dialect.now(connection)
 
+    async def read_all(self, query: Executable) -> Sequence[Any]:
+        """Execute a query in a read-only transaction of its own, and return the stored rows."""
+        return await self.database.read(lambda connection: connection.execute(query).all())
+
     def fetch_all(
         self, connection: Connection, query: Executable, *, owners: Mapping[str, str] | None = None
     ) -> Sequence[Row]:

@@ -1,36 +1,108 @@
-"""Expire runs that missed their start deadline, and purge old data."""
+"""Expire runs that missed their start deadline, and delete the records whose retention has ended.
+
+Each kind of record has a sweep: a generator that yields whenever it has done a bounded
+amount of work and has more to do. The sweeps take turns, so a backlog or an error in one
+kind never holds up another.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+import math
+from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from functools import cache, partial
+from itertools import compress
+from typing import Any, TypeAlias
 
-from sqlalchemy import Connection, select, text
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    Select,
+    exists,
+    func,
+    or_,
+    select,
+    text,
+    union_all,
+)
 
-from actorjobs._model.run import RunState
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import BatchState, RunState
+from actorjobs._store.admin.audit import AUDIT_RETENTION
+from actorjobs._store.admin.bulk_operations import OPERATION_RETENTION
 from actorjobs._store.context import (
+    RUN_DETAILS,
     Repository,
     StoreContext,
     build_events,
+    delete_runs,
     finished_digest,
     record_events,
     writes,
 )
+from actorjobs._store.dependencies.batches import has_needed_member, is_batch_needed, with_callbacks
+from actorjobs._store.dependencies.graph import is_awaited, is_needed
 from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
-from actorjobs._store.purge import Periods, Purger
+from actorjobs._store.limits.overrides import KEY_RETENTION
+from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import PurgeResult
+from actorjobs._store.schema import tables
 from actorjobs._store.schema.bulk import (
+    delete_among,
+    delete_rows,
     update_all,
 )
-from actorjobs._store.schema.columns import force_index
+from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import (
+    RUNNING_SQL,
     WAITING_SQL,
+    Conditions,
+    as_indexed,
+    batches,
+    dependencies,
+    limit_keys,
     runs,
 )
+from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
+from actorjobs.errors import StorePermissionDenied
 
 EXPIRED_REASON = "expired before it could start"
+DEAD_WORKER_RETENTION = timedelta(days=1)
+UNUSED_SCHEDULE_RETENTION = timedelta(days=30)
+STATELESS_KEY_RETENTION = timedelta(hours=1)
+MAX_RETENTION_SECONDS = 100 * 365 * 86400.0
+RESTART_SECONDS = 60.0
+"""The time after which finished sweeps start again, even if others are still running."""
+MAX_BATCHES = 500
+"""The maximum number of batches per transaction."""
+WINDOW_FACTOR = 5
+"""The number of rows that a statement may examine, per row that it may delete."""
+DETAIL_FACTOR = 20
+"""The number of rows that a transaction may delete from each of `RUN_DETAILS`, per run of its limit."""
+
+_BATCH_STATES = {RunState.SUCCEEDED: BatchState.SUCCEEDED, RunState.DEAD_LETTERED: BatchState.FAILED}
+"""The batch state that shares the retention period of each run state."""
+
+Sweep: TypeAlias = AsyncIterator[None]
+Periods: TypeAlias = Mapping[RunState, float | None]
+"""The retention period of each state in seconds. `None` keeps runs forever."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Cohort:
+    """The finished runs that share a state and a retention period."""
+
+    state: RunState
+    seconds: float
+    is_default: bool = True
+    """Whether the period comes from the settings instead of the runs' own `retention`."""
+
+    def cutoff(self, now: datetime) -> datetime:
+        return now - timedelta(seconds=min(self.seconds, MAX_RETENTION_SECONDS))
 
 
 class Retention(Repository):
@@ -38,7 +110,17 @@ class Retention(Repository):
 
     def __init__(self, context: StoreContext) -> None:
         super().__init__(context)
-        self._purger = Purger(context)
+        self._limit = 2000
+        """The maximum number of records that a transaction deletes."""
+        self._deleted = 0
+        """The number of runs and batches that the current call has deleted."""
+        self._can_purge_audit_log = True
+        self._next_key_scan = EPOCH
+        self._sweeps: dict[Hashable, Sweep] = {}
+        """The unfinished sweeps, in the order of their next turns."""
+        self._restart_at = -math.inf
+        self._has_failed = False
+        """Whether a sweep has failed since the sweeps last started."""
 
     @writes
     def expire(self, connection: Connection, limit: int) -> Sequence[RunSummary]:
@@ -63,10 +145,290 @@ class Retention(Repository):
         """Delete up to `limit` old records of each kind. Call again while `has_more` is set.
 
         Runs and batches are old `keep[state]` seconds after they finished, unless a run
-        has its own `retention`. Calls must not overlap.
+        has its own `retention`. A sweep that fails is dropped until the next restart.
+        Calls must not overlap.
         """
-        return await self._purger.purge(keep, limit)
+        self._limit = limit
+        self._deleted = 0
+        if not self._sweeps or self._context.clock.monotonic() >= self._restart_at:
+            self._sweeps = await self._create_sweeps(keep) | self._sweeps
+            self._restart_at = self._context.clock.monotonic() + RESTART_SECONDS
+            self._has_failed = False
+        for kind in list(self._sweeps):
+            sweep = self._sweeps.pop(kind)
+            try:
+                await anext(sweep)
+            except StopAsyncIteration:
+                continue
+            except BaseException:
+                # Otherwise, a few sweeps that time out could use up all the time between restarts.
+                self._restart_at = self._context.clock.monotonic() + RESTART_SECONDS
+                self._has_failed = True
+                raise
+            self._sweeps[kind] = sweep
+        return PurgeResult(deleted=self._deleted, has_more=bool(self._sweeps))
+
+    async def _create_sweeps(self, keep: Periods) -> dict[Hashable, Sweep]:
+        """Return a sweep for each kind of record, which deletes what is overdue by now."""
+        now = await self._context.database.read(self._context.now)
+        workers, schedules, statistics = tables.workers.c, tables.schedules.c, tables.statistics.c
+        has_runs = exists().where(runs.c.claimed_by == workers.id, as_indexed(RUNNING_SQL))
+        rows = self._sweep_rows
+        sweeps: dict[Hashable, Sweep] = {
+            "workers": rows(workers.id, workers.died_at < now - DEAD_WORKER_RETENTION, ~has_runs),
+            # Only the workers that declare a schedule advance it, so no application has this one anymore.
+            "schedules": rows(
+                schedules.name, schedules.is_declared, schedules.due_at < now - UNUSED_SCHEDULE_RETENTION
+            ),
+            "backlog": rows(tables.backlog.c.at, tables.backlog.c.at < now - BACKLOG_RETENTION),
+            "operations": rows(tables.operations.c.id, tables.operations.c.seen_at < now - OPERATION_RETENTION),
+            "messages": rows(tables.messages.c.id, tables.messages.c.expires_at <= now),
+            "audit log": self._sweep_audit_log(now),
+            "limit keys": self._sweep_keys(now),
+        }
+        for span, period in STATISTICS_RETENTION.items():
+            sweeps["statistics", span] = rows(statistics.at, statistics.span == span, statistics.at < now - period)
+        for cohort in _default_cohorts(keep):
+            if cohort.state in _BATCH_STATES:
+                sweeps["batches", cohort] = self._sweep_batches(cohort, now)
+            sweeps[cohort] = self._sweep_runs(cohort, now)
+        sweeps["own retention"] = self._add_own_cohorts(now)
+        return sweeps
 
     async def overdue(self, keep: Periods) -> float:
         """Return the seconds by which the deletion of a run or batch is most overdue."""
-        return await self._purger.measure_delay(keep)
+        is_recent = self._context.clock.monotonic() < self._restart_at + RESTART_SECONDS
+        if is_recent and not (self._sweeps or self._has_failed):  # Any older record was still needed at the time.
+            return 0.0
+        now = await self._context.database.read(self._context.now)
+        delays = [timedelta()]
+        for cohort in [*_default_cohorts(keep), *[cohort async for cohort in self._find_own_cohorts()]]:
+            oldest: Sequence[Any] = ()
+            async for window in self._find_windows(cohort, now):
+                query = self._select_runs(runs.c.finished_at, *window, *_is_deletable())
+                if oldest := await self._context.read_all(
+                    query.where(~_has_just_released(runs.c.parent, now)).limit(1)
+                ):
+                    break
+            if cohort.is_default and cohort.state in _BATCH_STATES:
+                is_kept = or_(is_batch_needed(), has_needed_member(), _has_just_released(batches.c.filler_id, now))
+                query = select(batches.c.ended_at).where(*self._is_old_batch(cohort, now), ~is_kept)
+                oldest = [*oldest, *await self._context.read_all(query.order_by(batches.c.ended_at).limit(1))]
+            delays += [cohort.cutoff(now) - finished_at for (finished_at,) in oldest]
+        return max(delays).total_seconds()
+
+    async def _split(
+        self, query: Select[Any], column: Column[Any], start: object
+    ) -> AsyncIterator[ColumnElement[bool]]:
+        """Yield ranges of limited size that cover the values of a query for an indexed column.
+
+        A filter with a `LIMIT` would read any number of rows that must be kept. On
+        PostgreSQL, it would also reread the index entries of all deleted rows.
+        """
+        count = size = WINDOW_FACTOR * self._limit
+        while count == size:
+            window = query.where(column > start).limit(size).subquery()
+            [(end, count)] = await self._context.read_all(select(func.max(window.c[0]), func.count()))
+            if count:
+                yield (column > start) & (column <= end)
+            start = end
+
+    async def _sweep_rows(self, key: Column[Any], *conditions: ColumnElement[bool], lock: bool = True) -> Sweep:
+        """Delete the rows of a table that meet the conditions."""
+        conditions = (key.table.c.namespace == self._context.namespace, *conditions)
+        query = select(key).where(*conditions)
+        if len(key.table.primary_key) == 1:  # Otherwise, the conditions supply the rest of the key.
+            conditions = (unindexed(*conditions),)
+
+        def delete_found(keys: Sequence[Any], connection: Connection) -> int:
+            found = select(*key.table.primary_key).where(key.in_(keys), *conditions)
+            rows = connection.execute(found.with_for_update(skip_locked=True) if lock else found).mappings().all()
+            delete_rows(connection, key.table, rows)
+            return len(rows)
+
+        # Find the rows before locking them, because MySQL locks every row that it scans.
+        while keys := [row[0] for row in await self._context.read_all(query.limit(self._limit))]:
+            if not await self._context.database.write(partial(delete_found, keys)) or len(keys) < self._limit:
+                break
+            yield
+
+    async def _sweep_audit_log(self, now: datetime) -> Sweep:
+        entries = tables.audit_log.c
+        try:
+            if self._can_purge_audit_log:  # A lock would require the UPDATE privilege.
+                async for _ in self._sweep_rows(entries.id, entries.at < now - AUDIT_RETENTION, lock=False):
+                    yield
+        except StorePermissionDenied:  # The log is append-only, so its owner purges it.
+            self._can_purge_audit_log = False
+
+    async def _sweep_keys(self, now: datetime) -> Sweep:
+        """Delete the limit keys whose state is absent or obsolete. A claim recreates them."""
+        # This reads the whole table, because an index on `used_at` would slow down every claim.
+        if now < self._next_key_scan:
+            return
+        self._next_key_scan = now + STATELESS_KEY_RETENTION / 12
+        name, used_at = limit_keys.c.name, limit_keys.c.used_at
+        is_stateless = limit_keys.c.state.is_(None) & (used_at < now - STATELESS_KEY_RETENTION)
+        async for in_window in self._split(select(name).order_by(name), name, ""):
+            async for _ in self._sweep_rows(name, in_window, is_stateless | (used_at < now - KEY_RETENTION)):
+                yield
+            yield
+
+    def _select_runs(self, column: Column[Any], *conditions: ColumnElement[bool]) -> Select[Any]:
+        """Select a column of one cohort's runs, or the `retention` of several cohorts, in index order."""
+        query = select(column).where(runs.c.namespace == self._context.namespace, runs.c.batch.is_(None), *conditions)
+        if column is runs.c.retention or self._context.dialect.orders_by_null_columns:
+            query = query.order_by(runs.c.retention, runs.c.state)
+        query = query.order_by(runs.c.finished_at)
+        return force_index(query, runs, "actorjobs_runs_ended")
+
+    async def _find_windows(self, cohort: _Cohort, now: datetime) -> AsyncIterator[Conditions]:
+        retention = None if cohort.is_default else cohort.seconds
+        in_cohort = (runs.c.retention == retention, runs.c.state == cohort.state.value)
+        query = self._select_runs(runs.c.finished_at, *in_cohort, runs.c.finished_at < cohort.cutoff(now))
+        async for in_window in self._split(query, runs.c.finished_at, EPOCH):
+            yield (*in_cohort, in_window)
+
+    async def _sweep_runs(self, cohort: _Cohort, now: datetime) -> Sweep:
+        def delete_some(window: Conditions, connection: Connection) -> tuple[int, bool]:
+            query = self._select_runs(runs.c.id, *window, *_is_deletable()).limit(self._limit)
+            run_ids = connection.scalars(query.with_for_update(skip_locked=True)).all()
+            count = self._delete_runs(connection, run_ids)
+            return count, count == self._limit or count < len(run_ids)
+
+        async for window in self._find_windows(cohort, now):
+            has_more = True
+            while has_more:
+                count, has_more = await self._context.database.write(partial(delete_some, window))
+                self._deleted += count
+                yield
+
+    def _delete_runs(self, connection: Connection, run_ids: Sequence[str]) -> int:
+        """Delete runs and return their number. Long journals and streams reduce it, but not to zero."""
+        if not run_ids:
+            return 0
+        # Most tables have no rows in this range of IDs, and binding the IDs for each one would triple the cost.
+        probes = (is_found(select(column).where(column.between(min(run_ids), max(run_ids)))) for column in RUN_DETAILS)
+        if details := tuple(compress(RUN_DETAILS, connection.execute(select(*probes)).one())):
+            overflows = (select(_select_nth(column, DETAIL_FACTOR * self._limit).subquery()) for column in details)
+            if last := min(connection.scalars(union_all(*overflows), {"ids": list(run_ids)}), default=None):
+                run_ids = [run_id for run_id in run_ids if run_id <= last]
+        delete_runs(connection, run_ids, details)
+        return len(run_ids)
+
+    async def _find_own_cohorts(self) -> AsyncIterator[_Cohort]:
+        """Yield the cohorts of the runs that have their own `retention`, shortest first."""
+        # A larger value is corrupt, so the run is kept.
+        is_valid = (runs.c.retention <= MAX_RETENTION_SECONDS, runs.c.finished_at.is_not(None))
+        seconds = -1.0
+        while rows := await self._context.read_all(
+            self._select_runs(runs.c.retention, runs.c.retention > seconds, *is_valid).limit(1)
+        ):
+            [(seconds,)] = rows
+            for state in sorted(TERMINAL):
+                yield _Cohort(state, seconds, is_default=False)
+
+    async def _add_own_cohorts(self, now: datetime) -> Sweep:
+        async for cohort in self._find_own_cohorts():
+            self._sweeps.setdefault(cohort, self._sweep_runs(cohort, now))
+            yield
+
+    def _is_old_batch(self, cohort: _Cohort, now: datetime) -> Conditions:
+        return (
+            batches.c.namespace == self._context.namespace,
+            batches.c.state == _BATCH_STATES[cohort.state].value,
+            batches.c.ended_at < cohort.cutoff(now),
+        )
+
+    async def _sweep_batches(self, cohort: _Cohort, now: datetime) -> Sweep:
+        is_old = self._is_old_batch(cohort, now)
+        *in_cohort, is_overdue = is_old  # Given two upper bounds, SQLite could read past the window.
+        ids = select(batches.c.id).where(*in_cohort)
+        ids = force_index(ids, batches, "actorjobs_batches_ended")
+        end_times = ids.with_only_columns(batches.c.ended_at).where(is_overdue).order_by(batches.c.ended_at)
+        has_deleted = True
+        while has_deleted:  # Deleting a batch releases the batches in it.
+            has_deleted = False
+            async for in_window in self._split(end_times, batches.c.ended_at, EPOCH):
+                pending = sorted(row.id for row in await self._context.read_all(ids.where(in_window)))
+                begun: Sequence[str] = ()
+                while begun or pending:
+                    work = partial(self._delete_batches, is_old, pending, begun)
+                    count, pending, begun = await self._context.database.write(work)
+                    self._deleted += count
+                    has_deleted |= count > 0
+                    yield
+
+    def _delete_batches(
+        self, is_old: Conditions, pending: list[str], begun: Sequence[str], connection: Connection
+    ) -> tuple[int, list[str], Sequence[str]]:
+        """Continue to delete the `begun` batches, or begin with the next `pending` ones.
+
+        Returns:
+            The number of deleted runs and batches, and the new `pending` and `begun`.
+        """
+        query = select(batches.c.id).where(unindexed(*is_old), ~is_batch_needed())
+        query = force_index(query, batches, "PRIMARY")
+        query = query.with_for_update(skip_locked=True, of=batches)
+        if not begun:
+            # This check reads every member, so it happens once per batch, and for few batches at a time.
+            query = query.where(~has_needed_member())
+            nth = self._seek_members(_select_nth(runs.c.batch, self._limit))
+            last = connection.scalar(nth, {"ids": pending[:MAX_BATCHES]})
+            size = MAX_BATCHES if last is None else pending.index(last) + 1
+            begun, pending = pending[:size], pending[size:]
+        begun = connection.scalars(query.where(among(batches.c.id, begun))).all()
+        if not begun:
+            return 0, pending, ()
+        members = select(runs.c.id, _is_shared()).where(among(runs.c.batch, with_callbacks(begun))).limit(self._limit)
+        rows: Sequence[Any] = connection.execute(self._seek_members(members)).all()
+        shared = [run_id for run_id, is_shared in rows if is_shared]
+        update_all(connection, shared, batch=None)
+        count = len(shared) + self._delete_runs(connection, [run_id for run_id, is_shared in rows if not is_shared])
+        if count == self._limit or count < len(rows):
+            return count, pending, begun
+        delete_among(connection, dependencies.c.dependent_id, begun)
+        delete_among(connection, batches.c.id, begun)
+        return count + len(begun), pending, ()
+
+    def _seek_members(self, query: Any) -> Any:
+        # If the index covered the query, MariaDB and MySQL could scan all of it despite the hint.
+        query = query.where(unindexed(runs.c.namespace == self._context.namespace))
+        return force_index(query, runs, "actorjobs_runs_batch")
+
+
+def _default_cohorts(keep: Periods) -> list[_Cohort]:
+    return [_Cohort(state, seconds) for state, seconds in keep.items() if seconds is not None]
+
+
+@cache
+def _is_deletable() -> Conditions:
+    # Only an operator may give up on a failed run that has dependents or holds a key.
+    has_dependents = is_found(select(dependencies.c.depends_on_id).where(dependencies.c.depends_on_id == runs.c.id))
+    return ~has_dependents, ~is_holding(), ~is_needed()
+
+
+@cache
+def _is_shared() -> ColumnElement[bool]:
+    """Return the SQL condition that a run must outlive its batch.
+
+    Another batch has adopted it, or a run has come to need it since the deletion began.
+    """
+    dependent = runs.alias("dependent")
+    links = select(dependencies.c.dependent_id).where(dependencies.c.depends_on_id == runs.c.id)
+    adopters = links.join(batches, batches.c.id == dependencies.c.dependent_id)
+    dependents = links.join(dependent, dependent.c.id == dependencies.c.dependent_id)
+    is_outside = func.coalesce(dependent.c.batch, "") != runs.c.batch
+    return or_(is_found(adopters), is_found(dependents.where(is_outside)), is_awaited(runs.c.id))
+
+
+def _has_just_released(parent_id: ColumnElement[str], now: datetime) -> ColumnElement[bool]:
+    """Build the SQL condition that a parent may have needed a record until less than an hour ago."""
+    parent = runs.alias("releaser")
+    is_recent = func.coalesce(parent.c.finished_at, parent.c.continued_at) > now - timedelta(hours=1)
+    return is_found(select(parent.c.id).where(parent.c.id == parent_id, is_recent))
+
+
+def _select_nth(column: Column[str], position: int) -> Select[Any]:
+    """Select the value at a position in an index, among the rows for the parameter `ids`."""
+    return select(column).where(among(column)).order_by(column).offset(position).limit(1)

@@ -24,7 +24,7 @@ from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
 from actorjobs._store.limits.overrides import load_overrides
-from actorjobs._store.purge import _Cohort, _is_deletable
+from actorjobs._store.retention import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, runs
 from actorjobs._store.sql import migrate, pooled, scan_cursor
@@ -497,9 +497,9 @@ async def test_purge_reads_only_rows_it_deletes(store: Store, admin: AsyncEngine
             text("UPDATE actorjobs_runs SET finished_at = now() + interval '1 day' WHERE CAST(id AS text) > '1'")
         )
     await _vacuum(admin)
-    purger = store.retention._purger
-    [window] = [window async for window in purger._find_windows(_Cohort(RunState.SUCCEEDED, 0), datetime.now(UTC))]
-    old = purger._select_runs(runs.c.id, *window, *_is_deletable()).limit(100)
+    retention = store.retention
+    [window] = [window async for window in retention._find_windows(_Cohort(RunState.SUCCEEDED, 0), datetime.now(UTC))]
+    old = retention._select_runs(runs.c.id, *window, *_is_deletable()).limit(100)
     query = old.compile(dialect=admin.dialect, compile_kwargs={"literal_binds": True})
     async with admin.connect() as connection:
         await connection.execute(text("SET enable_seqscan = off"))  # Match the store's connections.

@@ -34,9 +34,9 @@ from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
-from actorjobs._store.purge import Periods
 from actorjobs._store.records import QueueInfo, WorkerMetadata
 from actorjobs._store.reports import WorkerInfo, active_metadata
+from actorjobs._store.retention import Periods
 from actorjobs._store.store import Store
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.rescue import rescue

@@ -87,7 +87,7 @@ class Rotator:
             query = query.where(runs.c.namespace == self._context.namespace)
         page = query
         owner_index = int(key[0].name == "namespace")
-        while rows := await self._context.database.read(partial(_read, page)):
+        while rows := await self._context.read_all(page):
             changes = [
                 _Change(tuple(row[: len(key)]), name, old, new)
                 for row in rows
@@ -139,10 +139,6 @@ def _plaintext_suffix(stored: str) -> str:
 def _encryption_layout(stored: str) -> tuple[str, str] | None:
     """Return the key ID and plaintext fields, or `None` for an unencrypted value."""
     return (parse_key_id(stored), _plaintext_suffix(stored)) if is_encrypted(stored) else None
-
-
-def _read(query: Any, connection: Connection) -> Sequence[Any]:
-    return connection.execute(query).all()
 
 
 def _write(table: Table, changes: Sequence[_Change], connection: Connection) -> int:

@@ -12,8 +12,8 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.run import RunState
 from actorjobs._runtime.internals import get_store
-from actorjobs._store.purge import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Purger
 from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.retention import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Retention
 from actorjobs._store.schema.tables import audit_log, backlog, batches, dependencies, limit_keys, runs, streams
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
@@ -60,7 +60,7 @@ async def test_backlog_starves_no_other_kind_of_record(store: Store, clock: Virt
 
 
 async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Purger, "_delete_batches", time_out)
+    monkeypatch.setattr(Retention, "_delete_batches", time_out)
     await add_batches(store, 1, members=1)
     await add_runs(store, 3)
     with pytest.raises(aj.StoreUnavailable):
@@ -147,7 +147,7 @@ async def test_child_is_not_overdue_just_after_its_parent_has_finished(store: St
 
 @pytest.mark.slow
 async def test_worker_exports_overdue_retention(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Purger, "_delete_runs", time_out)
+    monkeypatch.setattr(Retention, "_delete_runs", time_out)
     measured = Measured()
     async with make_runtime().client() as runtime:
         await add_runs(get_store(runtime), 1)
