@@ -148,7 +148,8 @@ class UserTransactions:
             raise DBAPIError.instance(None, None, error, driver_error) from error
         except DBAPIError as error:
             self._verified_engines.pop(connection.engine, None)  # The schema may have been renamed.
-            if not self._context.database.has_rolled_back(error):
+            errors = self._context.backend.errors
+            if errors.code(error) not in errors.retryable:
                 # SQLAlchemy ignores a function that it has registered before, even if that has already fired.
                 event.listen(connection, "commit", partial(_fail_if_aborted), once=True)
                 raise

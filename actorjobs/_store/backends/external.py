@@ -23,6 +23,7 @@ from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
 from actorjobs._store.sql.backend import make_external_dialect
 from actorjobs._store.sql.database import (
     Atomic,
+    Database,
     OnError,
     OnNotification,
     TransactionHint,
@@ -50,7 +51,7 @@ async def _call_directly(work: Callable[[], T]) -> T:
     return work()
 
 
-class ExternalDatabase:
+class ExternalDatabase(Database):
     """A `Database` that runs each transaction in the thread that owns the connection.
 
     By default, that is the calling thread. The coroutines then never suspend, so
@@ -98,9 +99,6 @@ class ExternalDatabase:
         dialect = make_external_dialect(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
         registry.impls[f"{backend}.external"] = lambda: dialect
         self.url = URL.create(f"{backend}+external", database=name)
-        # This stays zero, because no other task can run while a transaction is open.
-        self.in_flight = 0
-        self.has_autocommit = False
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
         self._connection = connection
         self._atomic = atomic
@@ -241,16 +239,8 @@ class ExternalDatabase:
             "Erase again with `actorjobs privacy erase`."
         )
 
-    def has_rolled_back(self, error: DBAPIError) -> bool:
-        return self.errors.code(error) in self.errors.retryable
-
     def is_data_error(self, error: DBAPIError) -> bool:
-        is_stale = self.errors.code(error) in self.errors.stale_sequence
-        return isinstance(error, IntegrityError | DataError) and not is_stale
-
-    async def close_idle(self) -> None: ...
-
-    async def close(self) -> None: ...
+        return super().is_data_error(error) and self.errors.code(error) not in self.errors.stale_sequence
 
 
 def resolve_sync(work: Coroutine[Any, Any, T]) -> T:

@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from actorjobs._store.sql.pooled import describe_option
-from actorjobs.errors import InvalidOption
+from sqlalchemy.engine import URL
+
+from actorjobs.errors import InvalidOption, describe
 
 
-def check_not_repeated(query: dict[str, Any], *, allowed: Collection[str] = ()) -> None:
-    """Reject an option that has several values, because one would be ignored."""
-    for name, value in query.items():
-        if isinstance(value, tuple) and name not in allowed:
+def describe_option(value: object) -> str:
+    """Describe the value of a URL option for an error message.
+
+    Only a single word is quoted. After a mistyped separator, the value includes the
+    rest of the URL, which may contain a password.
+    """
+    return repr(value) if isinstance(value, str) and re.fullmatch(r"[\w-]{0,32}", value) else describe(value)
+
+
+def read_options(url: URL, scheme: str, *, repeatable: Collection[str] = ()) -> dict[str, Any]:
+    """Return a copy of the options in a server's URL.
+
+    Raises:
+        InvalidOption: The URL has no database name, or repeats an option.
+    """
+    if not url.database:
+        raise InvalidOption(f"The database URL has no database name. Expected {scheme}://user:password@host/database.")
+    for name, value in url.query.items():
+        if isinstance(value, tuple) and name not in repeatable:
             raise InvalidOption(f"The option {describe_option(name)} appears more than once in the database URL.")
+    return dict(url.query)
 
 
 def check_no_other_options(query: dict[str, Any], known: Sequence[str]) -> None:

@@ -11,14 +11,14 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 from sqlalchemy import Connection, TextClause
 from sqlalchemy.engine import URL
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._tasks import Background
@@ -137,26 +137,22 @@ class TransactionLimiter:
             return result
 
 
-class ErrorSource(Protocol):
-    """The attributes of a database that error messages are built from."""
+class Database(ABC):
+    """A database that runs transactions and classifies their errors."""
 
     url: URL
     errors: ErrorCodes
+    in_flight = 0
+    """The number of transactions in flight."""
+    has_autocommit = False
+    """Whether `"one write"` autocommits, so that a blocked event loop holds no lock."""
 
     @property
     def redacted_url(self) -> str:
         """The URL without its password."""
-        ...
+        return redact_url(self.url)
 
-
-class Database(ErrorSource, Protocol):
-    """A database that runs transactions and classifies their errors."""
-
-    in_flight: int
-    """The number of transactions in flight."""
-    has_autocommit: bool
-    """Whether `"one write"` autocommits, so that a blocked event loop holds no lock."""
-
+    @abstractmethod
     async def write(
         self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
     ) -> T:
@@ -174,45 +170,41 @@ class Database(ErrorSource, Protocol):
             StorePermissionDenied: The database user lacks a privilege.
             StoreUnavailable: Any other database error occurred. A retry may succeed.
         """
-        ...
 
+    @abstractmethod
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """Run read-only `work`, with the same errors as `write`."""
-        ...
 
     @property
+    @abstractmethod
     def engine(self) -> AsyncEngine:
         """A regular SQLAlchemy engine for the application's own queries."""
-        ...
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         """Listen for notifications from other processes. See `Store.listen`."""
-        ...
+        return nullcontext(lambda: None)
 
     def notify(self, topic: str, count: float) -> None:
         """Notify other processes of `count` due runs, as `Store.notify` describes."""
-        ...
+        return
 
     async def close_idle(self) -> None:
         """Close the connections that have not been needed recently."""
-        ...
+        return
 
     async def wipe(self, *, erased: bool) -> str | None:
         """Purge deleted data from disk, unless the database does so by itself.
 
         Returns a warning if some of the data may remain.
         """
-        ...
-
-    def has_rolled_back(self, error: DBAPIError) -> bool:
-        """Return whether this statement error rolled back the whole transaction."""
-        ...
+        return None
 
     def is_data_error(self, error: DBAPIError) -> bool:
         """Return whether a value caused the error, so that a retry would fail too."""
-        ...
+        return isinstance(error, IntegrityError | DataError)
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        return
 
 
 @asynccontextmanager
@@ -240,7 +232,7 @@ def redact_url(url: URL, file: str | None = None) -> str:
     return text if file is None or set(str(url.database)) & set("%?@") else unquote(text)
 
 
-def permission_denied(error: DBAPIError, database: ErrorSource) -> StorePermissionDenied:
+def permission_denied(error: DBAPIError, database: Database) -> StorePermissionDenied:
     """Build a `StorePermissionDenied` from the database's error, without user data."""
     detail = str(error.orig).strip().splitlines()[0].split(": ", 1)[-1][:300] if error.orig is not None else ""
     return StorePermissionDenied(
@@ -267,7 +259,7 @@ def aborted_error() -> TransactionRolledBack:
 
 
 def unavailable_error(
-    error: BaseException, database: ErrorSource, kind: type[StoreUnavailable] = StoreUnavailable
+    error: BaseException, database: Database, kind: type[StoreUnavailable] = StoreUnavailable
 ) -> StoreUnavailable:
     """Build a `StoreUnavailable` with a one-line cause and the password redacted."""
     cause: Any = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error

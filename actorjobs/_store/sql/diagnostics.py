@@ -29,8 +29,7 @@ class FileInfo:
     is_writable: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OldTransaction:
+class OldTransaction(NamedTuple):
     """A long-running transaction that holds locks or prevents dead row cleanup.
 
     Attributes:

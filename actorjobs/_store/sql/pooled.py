@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -22,10 +21,16 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from actorjobs._compat.databases import get_transport
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
-from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
+from actorjobs._store.sql.database import (
+    Database,
+    LockTimeout,
+    permission_denied,
+    unavailable_error,
+    value_rejected,
+)
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._support import platform
-from actorjobs.errors import ActorJobsError, InvalidOption, describe
+from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
@@ -80,7 +85,7 @@ _SOCKET_OPTIONS = {
 }
 
 
-class PooledDatabase:
+class PooledDatabase(Database):
     """The base class for database servers, whose subclasses supply the error codes.
 
     The driver's coroutines are awaited in greenlets, as in SQLAlchemy's `AsyncEngine`.
@@ -107,7 +112,6 @@ class PooledDatabase:
     ) -> None:
         """Wrap `engine`. `for_application` creates the application's own engine."""
         self.url = url
-        self.in_flight = 0
         self._engine: Any = engine
         self._for_application = for_application
         self._credentials = credentials
@@ -131,10 +135,6 @@ class PooledDatabase:
         event.listen(engine, "connect", _record_connect_time)
         event.listen(engine, "connect", self._on_connect)
         event.listen(engine, "checkout", self._on_checkout)
-
-    @property
-    def redacted_url(self) -> str:
-        return redact_url(self.url)
 
     @property
     def engine(self) -> AsyncEngine:
@@ -333,16 +333,6 @@ class PooledDatabase:
         if record.info["connected_at"] <= self._invalidated_at or self._is_closed(connection.driver_connection):
             raise DisconnectionError
 
-    async def wipe(self, *, erased: bool) -> str | None:
-        return None
-
-    def has_rolled_back(self, error: DBAPIError) -> bool:
-        return self.errors.code(error) in self.errors.retryable
-
-    def is_data_error(self, error: DBAPIError) -> bool:
-        """Return whether a value caused the error, so that a retry would fail too."""
-        raise NotImplementedError
-
     async def close(self) -> None:
         if self._async_engine is not None:
             await self._async_engine.dispose()
@@ -362,13 +352,20 @@ def baseline_connections(url: URL) -> int:
     return max(size // 3, min(size, 3))
 
 
-def describe_option(value: object) -> str:
-    """Describe the value of a URL option for an error message.
+def set_tcp_timeouts(driver_connection: Any, overrides: Mapping[str, int] | None = None) -> None:
+    """Make the OS close the connection after six seconds without acknowledgments.
 
-    Only a single word is quoted. After a mistyped separator, the value includes the
-    rest of the URL, which may contain a password.
+    If the server's host loses power, a statement would otherwise wait for its own, much
+    longer timeout and delay the statements queued behind it. `overrides` maps the names
+    of socket options to other values.
     """
-    return repr(value) if isinstance(value, str) and re.fullmatch(r"[\w-]{0,32}", value) else describe(value)
+    sock = get_transport(driver_connection).get_extra_info("socket")
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return
+    options = {**_SOCKET_OPTIONS, **(overrides or {})}
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, options.pop("SO_KEEPALIVE", 1))
+    for name, value in options.items():
+        platform.set_tcp_option(sock, name, value)
 
 
 def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
@@ -391,19 +388,3 @@ def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
         "pool_timeout": POOL_TIMEOUT_SECONDS,
         "pool_use_lifo": True,
     }
-
-
-def set_tcp_timeouts(driver_connection: Any, overrides: Mapping[str, int] | None = None) -> None:
-    """Make the OS close the connection after six seconds without acknowledgments.
-
-    If the server's host loses power, a statement would otherwise wait for its own, much
-    longer timeout and delay the statements queued behind it. `overrides` maps the names
-    of socket options to other values.
-    """
-    sock = get_transport(driver_connection).get_extra_info("socket")
-    if sock.family not in (socket.AF_INET, socket.AF_INET6):
-        return
-    options = {**_SOCKET_OPTIONS, **(overrides or {})}
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, options.pop("SO_KEEPALIVE", 1))
-    for name, value in options.items():
-        platform.set_tcp_option(sock, name, value)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn, TypeVar
@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.mysql.asyncmy import MySQLDialect_asyncmy
 from sqlalchemy.engine import URL
-from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityError
+from sqlalchemy.exc import DBAPIError, DisconnectionError
 
 from actorjobs._compat.databases import MySQLStartupMixin, get_transport
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
@@ -26,16 +26,19 @@ from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
 from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
-from actorjobs._store.backends.url_options import check_no_other_options, check_not_repeated, pop_connect_timeout
+from actorjobs._store.backends.url_options import (
+    check_no_other_options,
+    pop_connect_timeout,
+    read_options,
+)
 from actorjobs._store.sql.credentials import CredentialSource
-from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint
+from actorjobs._store.sql.database import TransactionHint
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
     PooledDatabase,
     pool_options,
     set_tcp_timeouts,
 )
-from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
 
@@ -117,7 +120,7 @@ class MysqlDatabase(PooledDatabase):
             cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
     def is_data_error(self, error: DBAPIError) -> bool:
-        return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _DATA_ERROR_CODES
+        return super().is_data_error(error) or ERRORS.code(error) in _DATA_ERROR_CODES
 
     def _is_closed(self, driver_connection: Any) -> bool:
         transport = get_transport(driver_connection)
@@ -148,12 +151,6 @@ class MysqlDatabase(PooledDatabase):
                 connection.exec_driver_sql(f"SET autocommit = {int(autocommit)}")
             connection.info[MAY_RESTART] = may_restart
             yield connection
-
-    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
-        return nullcontext(lambda: None)
-
-    def notify(self, topic: str, count: float) -> None:
-        """Do nothing, because workers poll."""
 
 
 def _create_engine(driver_url: URL, options: dict[str, Any], engine_options: dict[str, Any]) -> Engine:
@@ -189,10 +186,7 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     Raises:
         InvalidOption: The URL has no database name or has an invalid option.
     """
-    if url.database in (None, ""):
-        raise InvalidOption("The database URL has no database name. Expected mysql://user:password@host/database.")
-    query: dict[str, Any] = dict(url.query)
-    check_not_repeated(query)
+    query = read_options(url, "mysql")
     arguments: dict[str, Any] = {
         "charset": "utf8mb4",
         "init_command": _SESSION,

@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, n
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import methodcaller
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, TextClause, create_engine, event, text
@@ -38,9 +38,10 @@ from actorjobs._store.backends.postgres.topology import check_topology
 from actorjobs._store.backends.postgres.urls import FIXED_OPTIONS, OPTIONS, pop_socket_options
 from actorjobs._store.backends.url_options import (
     check_no_other_options,
-    check_not_repeated,
+    describe_option,
     pop_choice,
     pop_connect_timeout,
+    read_options,
 )
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
 from actorjobs._store.sql.credentials import CredentialSource
@@ -58,7 +59,6 @@ from actorjobs._store.sql.pooled import (
     LISTENER_KEY,
     Connected,
     PooledDatabase,
-    describe_option,
     pool_options,
 )
 from actorjobs._tasks import start_task, wait_for_event
@@ -278,16 +278,10 @@ class PostgresDatabase(PooledDatabase):
 
     def _configure(self, dbapi_connection: Any) -> None:
         if not await_only(_configure_session(dbapi_connection.driver_connection)):
-            self._disable_autocommit()
-
-    def _disable_autocommit(self) -> None:
-        """Run every statement in a transaction with an explicit isolation level.
-
-        A pooler's server sessions are shared with other clients, so their default must
-        not be changed, and a single statement cannot choose its own level.
-        """
-        self.has_autocommit = False
-        self._reading = self._engine
+            # A pooler's sessions are shared with other clients, so their default isolation level
+            # must not be changed, and a single statement cannot choose its own.
+            self.has_autocommit = False
+            self._reading = self._engine
 
     def _translate_error(self, error: Exception) -> Exception:
         # These errors indicate a dying connection. Older versions of SQLAlchemy do not
@@ -470,26 +464,17 @@ class PostgresDatabase(PooledDatabase):
         await super().close()
 
 
-class _Settings(NamedTuple):
-    """The driver settings parsed from a database URL."""
-
-    url: URL
-    options: dict[str, Any]
-    pool: dict[str, int | float]
-    listen: dict[str, Any] | None
-    """The options that differ for the listening connection."""
-
-
-def _driver_settings(url: URL) -> _Settings:
+def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, int | float], dict[str, Any] | None]:
     """Parse the libpq and actorjobs options in a URL.
+
+    Returns:
+        The URL for asyncpg, its connection arguments, the pool options, and the arguments
+            that differ for the listening connection.
 
     Raises:
         InvalidOption: The URL has no database name or has an invalid option.
     """
-    if url.database in (None, ""):
-        raise InvalidOption("The database URL has no database name. Expected postgresql://user:password@host/database.")
-    query: dict[str, Any] = dict(url.query)
-    check_not_repeated(query, allowed={"host"})
+    query = read_options(url, "postgresql", repeatable={"host"})
     timeout = pop_connect_timeout(query)
     default_name = query.pop("fallback_application_name", "actorjobs")
     options: dict[str, Any] = {
@@ -530,12 +515,8 @@ def _driver_settings(url: URL) -> _Settings:
     listen = query.pop("listen", None)
     pool = pool_options(query)
     check_no_other_options(query, OPTIONS)
-    return _Settings(
-        url=url.set(drivername="postgresql+asyncpg", query={}),
-        options=options,
-        pool=pool,
-        listen=None if listen is None else _parse_hosts((str(listen),), port),
-    )
+    listen_options = None if listen is None else _parse_hosts((str(listen),), port)
+    return url.set(drivername="postgresql+asyncpg", query={}), options, pool, listen_options
 
 
 def _pop_credential_files(query: dict[str, Any]) -> dict[str, Any]:

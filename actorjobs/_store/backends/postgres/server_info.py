@@ -95,16 +95,7 @@ def _read_connections(connection: Connection) -> tuple[str, int, int]:
 
 
 def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
-    limits = {
-        "transaction_age": TRANSACTION_XID_AGE_THRESHOLD,
-        "slot_age": SLOT_XID_AGE_THRESHOLD,
-        "seconds": locked_seconds,
-    }
-    old_transactions, lock_holders = (
-        [
-            OldTransaction(description=description, seconds=seconds, remedy=remedy)
-            for description, seconds, remedy in rows
-        ]
-        for rows in (connection.execute(query, limits) for query in (_TRANSACTIONS, _HOLDERS))
-    )
-    return old_transactions, lock_holders
+    ages = {"transaction_age": TRANSACTION_XID_AGE_THRESHOLD, "slot_age": SLOT_XID_AGE_THRESHOLD}
+    old_transactions = map(OldTransaction._make, connection.execute(_TRANSACTIONS, ages))
+    lock_holders = map(OldTransaction._make, connection.execute(_HOLDERS, {"seconds": locked_seconds}))
+    return list(old_transactions), list(lock_holders)

@@ -7,8 +7,7 @@ from typing import Any
 
 from sqlalchemy.engine import URL, make_url
 
-from actorjobs._store.backends.url_options import pop_choice
-from actorjobs._store.sql.pooled import describe_option
+from actorjobs._store.backends.url_options import describe_option, pop_choice
 from actorjobs.errors import InvalidOption
 
 _TCP_OPTIONS = {

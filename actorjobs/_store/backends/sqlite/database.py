@@ -45,6 +45,7 @@ from actorjobs._store.backends.sqlite.wal import WalPurge
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import metadata
 from actorjobs._store.sql.database import (
+    Database,
     FileLocked,
     MarkHealthy,
     OnError,
@@ -131,7 +132,7 @@ platform.register_at_fork(
 )
 
 
-class SqliteDatabase:
+class SqliteDatabase(Database):
     """A database file, or an in-memory database for tests, and its threads."""
 
     errors = ERRORS
@@ -145,8 +146,6 @@ class SqliteDatabase:
         a virtual clock.
         """
         self.url = _validate_url(url)
-        self.in_flight = 0
-        self.has_autocommit = False
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
         self._writer_engine = _create_engine(self.url, lock_timeout, durable=durable)
@@ -316,14 +315,6 @@ class SqliteDatabase:
 
     async def _write_raw(self, work: Callable[[Any], T]) -> T:
         return await self.write(lambda connection: work(connection.connection.driver_connection))
-
-    async def close_idle(self) -> None: ...
-
-    def has_rolled_back(self, error: DBAPIError) -> bool:
-        return False
-
-    def is_data_error(self, error: DBAPIError) -> bool:
-        return isinstance(error, IntegrityError | DataError)
 
     async def close(self) -> None:
         _open_databases.discard(self)
