@@ -154,7 +154,6 @@ def create_services(
     Raises:
         InvalidOption: The broker URL is invalid.
     """
-    store.scripts.definitions = options.registry.jobs
     destination = get_destination(settings)
     return Services(
         registry=options.registry,

@@ -33,7 +33,10 @@ from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
     FINISHED_DIGEST,
     MAX_DIGEST_LENGTH,
+    WAITING_SQL,
+    Conditions,
     OrderRank,
+    as_indexed,
     attempts,
     attempts_without_logs,
     dependencies,
@@ -47,7 +50,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
-from actorjobs._store.sql.jobs import JobHistories, ScriptResolver
+from actorjobs._store.sql.jobs import JobHistories
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import (
     OMITTED,
@@ -104,7 +107,6 @@ class StoreContext:
         """See `Dialect.add_runs`."""
         self.partitions = Partitions({}, {})
         """The limits that this process applies."""
-        self.scripts = ScriptResolver(namespace, self.dialect)
         self.jobs = JobHistories(namespace, self.dialect, cipher.jobs)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
@@ -182,7 +184,7 @@ class StoreContext:
             query = attempts_without_logs.where(among(attempts.c.run_id, ids)).order_by(*attempts.primary_key)
             for row in self.fetch_all(connection, query):
                 attempts_by_run.setdefault(row["run_id"], []).append(row_to_attempt(row, None))
-        scripts = {job: self.scripts.resolve(connection, job) for job in {row["job"] for row in rows}}
+        scripts = {job: self.jobs.script(connection, job) for job in {row["job"] for row in rows}}
         return [row_to_run(row, attempts_by_run.get(row["id"], ()), scripts[row["job"]]) for row in rows]
 
     def fetch_attempt_rows(self, connection: Connection, run: Row) -> Sequence[Row]:
@@ -210,7 +212,7 @@ class StoreContext:
             RunNotFound: The run does not exist in this namespace.
         """
         row = self.fetch_run_row(connection, run_id)
-        return row_to_run(row, script=self.scripts.resolve(connection, row["job"])), row
+        return row_to_run(row, script=self.jobs.script(connection, row["job"])), row
 
     def _add_encrypted(
         self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
@@ -219,6 +221,10 @@ class StoreContext:
         # Each ciphertext is bound to one run, so runs cannot share an encrypted value.
         uniform = uniform and not any(new[0][1][name] for name in ("constructor_args", "meta", "fingerprint"))
         return self.dialect.add_runs(connection, namespace, new, uniform=uniform)
+
+    def is_waiting_in(self, queue: str) -> Conditions:
+        """Return the SQL conditions for the waiting runs of a queue."""
+        return runs.c.namespace == self.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue
 
     def not_found(self, run_id: str) -> RunNotFound:
         return RunNotFound(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import Connection
 
-from actorjobs._model.run import Envelope, has_exclusive_key
+from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.sql.new_rows import NewRows
@@ -39,10 +39,7 @@ class LazyAdmission:
     def is_needed_without_conflict(self, envelope: Envelope) -> bool:
         return any(_REFERENCES(envelope)) and self._admission.is_needed_without_conflict(envelope)
 
-    def lock_timeout(self, envelope: Envelope) -> float | None:
-        return self._admission.key_lock_timeout if has_exclusive_key(envelope) else None
-
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
     ) -> AdmissionResult:
         return self._admission.admit(connection, envelopes, rows, lock_timeout)

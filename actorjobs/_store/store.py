@@ -80,7 +80,6 @@ class Store:
         user_transactions = UserTransactions(context)
         self.dispatches = Dispatches(context, user_transactions, LazyAdmission(context))
         self.jobs = JobStore(context)
-        self.scripts = context.scripts
         self.has_notifications = context.dialect.has_notifications
         """Whether idle workers can rely on `notify` instead of polling."""
         self.is_external = isinstance(database, ExternalDatabase)

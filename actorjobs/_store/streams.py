@@ -15,7 +15,7 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.claims import Fence
 from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.context import StoreContext, reads, writes
 from actorjobs._store.run_locks import is_owned, lock_runs
 from actorjobs._store.schema.bulk import (
     insert_rows,
@@ -26,7 +26,7 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, ResultInvalid
 
@@ -50,12 +50,8 @@ class StreamPage(NamedTuple):
     segments: Sequence[Segment]
 
 
-class StreamStore(Repository):
+class StreamStore(TransactionalRepository):
     """The repository behind `store.streams`."""
-
-    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
-        super().__init__(context)
-        self._user_transactions = user_transactions
 
     @writes
     def append(

@@ -19,7 +19,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
-from actorjobs._store.context import StoreContext
+from actorjobs._store.context import Repository, StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
 from actorjobs._store.sql.migrate import read_identity
 from actorjobs.errors import InvalidOption, TransactionRolledBack
@@ -178,6 +178,14 @@ class UserTransactions:
             f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
             f"got a transaction on {actual}."
         )
+
+
+class TransactionalRepository(Repository):
+    """A repository that can also write in the application's transactions."""
+
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
+        super().__init__(context)
+        self._user_transactions = user_transactions
 
 
 def _fail_if_aborted(connection: Connection) -> None:

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK, SLOW_SECONDS, ScanCursor
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+
+
+@pytest.fixture(autouse=True)
+def disable_slow_scan_detection() -> None:
+    """Override the directory's fixture, because these tests control the time."""
 
 
 class FakeMonotonic:

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, Outcome, RunState
-from actorjobs._store.lifecycle import admission
+from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
@@ -220,7 +220,7 @@ async def hold_key(store: Store, admin: AsyncEngine, key: str) -> AsyncGenerator
 async def test_uncommitted_key_does_not_block_other_dispatches(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 25)
+    monkeypatch.setattr(dispatches, "KEY_LOCK_TIMEOUT", 25)
     key = uuid.uuid4().hex  # Use a new key, because InnoDB also locks the delete-marked entry of an old one.
     async with hold_key(store, admin, key):
         keyed = asyncio.create_task(store.dispatches.insert([envelope(idempotency_key=key)]))
@@ -235,7 +235,7 @@ async def test_uncommitted_key_does_not_block_other_dispatches(
 async def test_wait_for_uncommitted_key_times_out(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
+    monkeypatch.setattr(dispatches, "KEY_LOCK_TIMEOUT", 1)
     key = uuid.uuid4().hex  # Use a new key, because InnoDB also locks the delete-marked entry of an old one.
     async with hold_key(store, admin, key):
         [result] = await store.dispatches.insert([envelope(idempotency_key=key)])
@@ -249,7 +249,7 @@ async def test_wait_for_uncommitted_key_times_out(
 async def test_locked_key_fails_only_its_own_run_in_group(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
+    monkeypatch.setattr(dispatches, "KEY_LOCK_TIMEOUT", 1)
     group = [envelope(idempotency_key=f"k{number}") for number in range(20)]
     async with hold_key(store, admin, "k7"):
         results = await store.dispatches.insert(group)

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs._model.run import Accepted, Envelope, new_traceparent
-from actorjobs._store.lifecycle import admission
+from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store
@@ -255,7 +255,7 @@ async def test_key_leaves_the_lock_timeout_unchanged(stores: Stores, postgres_ur
 async def test_wait_for_held_key_times_out_in_transaction(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 0.05)
+    monkeypatch.setattr(dispatches, "KEY_LOCK_TIMEOUT", 0.05)
     store = await stores.opened(postgres_url)
     async with store.engine.connect() as holder, store.engine.connect() as waiter:
         await store.dispatches.insert_all([envelope(idempotency_key="k")], holder)

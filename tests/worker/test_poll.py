@@ -14,7 +14,6 @@ from actorjobs._brokers.notifier import Notifier
 from actorjobs._model.claims import Claim, ClaimRequest, release_claim
 from actorjobs._store.queues import poll as poll
 from actorjobs._store.queues import state as queues
-from actorjobs._store.sql.scan_cursor import ScanCursor
 from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from actorjobs._worker.recovery.lock_file import new_worker
@@ -85,7 +84,7 @@ async def hourly() -> None: ...
 
 @pytest.mark.core
 async def test_poll_reports_when_limits_admit_a_run(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "scan_cursor", lambda *_, **__: ScanCursor(slow_seconds=math.inf))
+    monkeypatch.setattr("actorjobs._store.sql.scan_cursor.SLOW_SECONDS", math.inf)
     request = ClaimRequest(queue="quick", jobs={"poll:single": 1, "poll:hourly": 1}, limit=1000, partitioned=True)
     async with aj.Runtime(store=every_url, jobs=[single, hourly]).client() as client:
         store = client.store

@@ -14,11 +14,11 @@ from sqlalchemy import Connection, delete, insert, select
 
 from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
+from actorjobs._store.context import reads, sanitize_text, writes
 from actorjobs._store.reports import AuditEntry
 from actorjobs._store.schema.tables import audit_log
 from actorjobs._store.sql.rows import sanitize_row
-from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.user_transactions import TransactionalRepository
 
 AUDIT_RETENTION: Final = timedelta(days=365)
 PURGE_BATCH_SIZE: Final = 1000
@@ -45,12 +45,8 @@ def truncate_name(name: str) -> str:
     return (sanitize_text(name) or "")[:128]
 
 
-class AuditStore(Repository):
+class AuditStore(TransactionalRepository):
     """The audit log repository, available as `store.audit`."""
-
-    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
-        super().__init__(context)
-        self._user_transactions = user_transactions
 
     @writes
     def add(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> Sequence[None]:

@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, Final, Literal, TypeAlias
 
 import orjson
-from sqlalchemy import Column, ColumnElement, Connection, Table, select
+from sqlalchemy import Column, ColumnElement, Connection, Table, select, true
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
@@ -218,7 +218,7 @@ class PrivacyStore(Repository):
     async def search(self, search: Search) -> None:
         """Scan the whole namespace, or only the records of the search's tenant."""
         for kind in SEARCHED_COLUMNS:
-            await self._scan(search, kind, None)
+            await self._scan(search, kind, true())
             while restart_ids := [
                 search.unseen_sources[run_id] for run_id in search.subject_runs & search.unseen_sources.keys()
             ]:
@@ -228,7 +228,7 @@ class PrivacyStore(Repository):
                     break
             search.unseen_sources.clear()
 
-    async def _scan(self, search: Search, kind: Kind, start: ColumnElement[bool] | None) -> None:
+    async def _scan(self, search: Search, kind: Kind, start: ColumnElement[bool]) -> None:
         key = SEARCHED_COLUMNS[kind][0]
         while page := await self._read_page(kind, start):
             for row, texts in page:
@@ -237,10 +237,8 @@ class PrivacyStore(Repository):
             start = key > page[-1][0][key.name]
 
     @reads
-    def _read_page(
-        self, connection: Connection, kind: Kind, start: ColumnElement[bool] | None
-    ) -> list[tuple[Row, Texts]]:
-        return self._read(connection, kind, *(() if start is None else (start,)))
+    def _read_page(self, connection: Connection, kind: Kind, start: ColumnElement[bool]) -> list[tuple[Row, Texts]]:
+        return self._read(connection, kind, start)
 
     def _read(
         self, connection: Connection, kind: Kind, *conditions: ColumnElement[bool], lock: bool = False

@@ -43,7 +43,11 @@ from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE
+from actorjobs._store.schema.bulk import (
+    MAX_LIST_SIZE,
+    fetch_among,
+    lock_rows,
+)
 from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,
@@ -61,7 +65,6 @@ from actorjobs._store.search.filters import build_condition, with_implied_states
 from actorjobs._store.search.history import build_history, find_dispatcher_name
 from actorjobs._store.search.pagination import (
     COUNTED_COLUMNS,
-    ID_BATCH_SIZE,
     SUCCEEDED_INDEXES,
     Scan,
     check_cursor,
@@ -223,8 +226,7 @@ class RunStore(Repository):
     def count_ahead(self, connection: Connection, run: Run, limit: int) -> int:
         """Count up to `limit` due runs that precede this run in its partition."""
         partition_key = select(runs.c.partition_key).where(runs.c.id == run.id).scalar_subquery()
-        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == run.queue)
-        in_partition = (*in_queue, runs.c.partition_key == partition_key)
+        in_partition = (*self._context.is_waiting_in(run.queue), runs.c.partition_key == partition_key)
         is_due = runs.c.available_at <= self._context.now(connection)
         urgent = select(runs.c.id).where(*in_partition, runs.c.priority > run.priority, is_due)
         is_earlier = runs.c.available_at < run.available_at
@@ -238,20 +240,18 @@ class RunStore(Repository):
 
         The runs are in index order: by partition, priority and due time.
         """
-        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
-        query = force_index(select(runs).where(*in_queue).limit(limit), runs, "actorjobs_runs_due")
-        return self._context.fetch_runs(connection, query)
+        query = select(runs).where(*self._context.is_waiting_in(queue)).limit(limit)
+        return self._context.fetch_runs(connection, force_index(query, runs, "actorjobs_runs_due"))
 
     async def due_with_unknown_jobs(self, queue: str, jobs: Collection[str], limit: int) -> Sequence[Run]:
         """Return up to `limit` due runs of the queue whose job is not in `jobs`.
 
         Only the first 1,000 due runs are examined.
         """
-        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
 
         def work(connection: Connection) -> Sequence[Run]:
             is_due = runs.c.available_at <= self._context.now(connection)
-            first = select(runs).where(*in_queue, is_due).limit(1000).subquery()
+            first = select(runs).where(*self._context.is_waiting_in(queue), is_due).limit(1000).subquery()
             query = select(first).where(first.c.job.not_in(sorted(jobs))).limit(limit)
             return self._context.fetch_runs(connection, query)
 
@@ -270,14 +270,9 @@ class RunStore(Repository):
         newest = base.order_by(runs.c.id.desc()).limit(limit)
         queries = [base.where(as_indexed(condition)).limit(limit) for condition in (WAITING_SQL, RUNNING_SQL)]
         queries.append(newest if oldest is None else newest.where(runs.c.id >= oldest))
-        summaries = {
-            row["id"]: row_to_summary(row) for query in queries for row in connection.execute(query).mappings()
-        }
-        remaining = [run_id for run_id in run_ids if run_id not in summaries]
-        for page in batched(remaining, ID_BATCH_SIZE):
-            query = base.where(runs.c.id.in_(page))
-            summaries |= {row["id"]: row_to_summary(row) for row in connection.execute(query).mappings()}
-        return list(summaries.values())
+        rows: dict[str, Row] = {row["id"]: row for query in queries for row in connection.execute(query).mappings()}
+        rows |= self._context.fetch_by_id(connection, base, set(run_ids).difference(rows))
+        return list(map(row_to_summary, rows.values()))
 
     @reads
     def recent_unencrypted_jobs(self, connection: Connection) -> Sequence[str]:
@@ -344,15 +339,12 @@ class RunStore(Repository):
         unfinished: list[str] = []
         parents = [run_id]
         seen = {run_id}  # Corrupt rows can form a cycle.
-        while parents:
-            batch, parents = parents[:ID_BATCH_SIZE], parents[ID_BATCH_SIZE:]
-            query = select(runs.c.id, runs.c.state).where(
-                runs.c.namespace == self._context.namespace, among(runs.c.parent, batch), runs.c.parent.is_not(None)
-            )
-            children = [row for row in connection.execute(query) if row.id not in seen]
-            seen.update(row.id for row in children)
-            parents += [row.id for row in children]
-            unfinished += [row.id for row in children if row.state not in TERMINAL]
+        query = select(*runs.c["id", "state"]).where(runs.c.namespace == self._context.namespace)
+        while rows := fetch_among(connection, query.where(runs.c.parent.is_not(None)), runs.c.parent, parents):
+            children = [row for row in rows if row["id"] not in seen]
+            parents = [row["id"] for row in children]
+            seen.update(parents)
+            unfinished += [row["id"] for row in children if row["state"] not in TERMINAL]
         return unfinished
 
     @writes
@@ -372,12 +364,10 @@ class RunStore(Repository):
             The changed runs by ID. Unless `single` is set, those that have finished are only
                 summarized. A run is omitted if it is missing, finished or already being canceled.
         """
-        query = select(*runs.c[changes.CANCEL_COLUMNS]).where(*_BY_IDS).order_by(runs.c.id).with_for_update()
-        query = force_index(query, runs, "PRIMARY")
-        rows = connection.execute(query, {"namespace": self._context.namespace, "ids": list(run_ids)}).mappings().all()
-        changed = changes.cancel(
-            connection, rows, self._context.now(connection), reason, by, force=force, single=single
-        )
+        query = select(*runs.c[changes.CANCEL_COLUMNS]).where(runs.c.namespace == self._context.namespace)
+        rows = lock_rows(connection, query, run_ids)
+        now = self._context.now(connection)
+        changed = changes.cancel(connection, rows, now, reason, by, force=force, single=single)
         in_full = self._reread(connection, run_ids, [row for row in changed if single or row["state"] not in TERMINAL])
         return {row["id"]: row_to_summary(row) for row in changed} | {run.id: run for run in in_full if run}
 

@@ -6,7 +6,7 @@ A run can depend on runs and batches. A batch depends on its runs and its child 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import (
@@ -58,6 +58,9 @@ IS_BLOCKED = (as_indexed(WAITING_SQL), runs.c.available_at >= BLOCKED_UNTIL)
 """The SQL conditions for a run that is blocked by dependencies."""
 
 upstream_runs = runs.alias("upstream_runs")
+_WITH_RUNS = dependencies.outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
+WITH_UPSTREAM = _WITH_RUNS.outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
+"""The dependencies, joined with the runs or batches that they depend on."""
 
 MAX_DEPTH = 100
 """The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
@@ -109,8 +112,7 @@ def _select_earlier_links() -> Any:
     links = first.cte("links", recursive=True)
     pending = (
         select(dependencies.c.depends_on_id)
-        .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-        .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
+        .select_from(WITH_UPSTREAM)
         .where(dependencies.c.dependent_id == links.c.id)
         .where(or_(upstream_runs.c.state != RunState.SUCCEEDED.value, batches.c.state != BatchState.SUCCEEDED.value))
     )
@@ -209,6 +211,21 @@ def find_current_link(connection: Connection, run_id: str) -> str:
     return run_id
 
 
+def _traverse(
+    connection: Connection, query: Any, ids: Iterable[str], next_id: Callable[[Any], str | None]
+) -> Iterator[Any]:
+    """Yield the rows of a recursive query, continuing beyond `MAX_DEPTH` from the rows that have a `next_id`."""
+    seen: set[str] = set()
+    frontier = set(ids)
+    while pending := sorted(frontier - seen):
+        seen |= frontier
+        for chunk in batched(pending, BATCH_SIZE):
+            for row in connection.execute(query, {"ids": chunk}):
+                if run_id := next_id(row):
+                    (frontier if row.depth == MAX_DEPTH else seen).add(run_id)
+                yield row
+
+
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
     """Find the runs that are blocked, directly or transitively, by a failure.
 
@@ -220,19 +237,14 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
     """
     dependents: defaultdict[str, list[str]] = defaultdict(list)
     causes: dict[str, str] = {}
-    seen: set[str] = set()
-    frontier = set(run_ids)
-    while frontier:
-        seen |= frontier
-        next_frontier: set[str] = set()
-        for chunk in batched(sorted(frontier), BATCH_SIZE):
-            for row in connection.execute(_WAITING_UPSTREAM, {"ids": chunk}):
-                dependents[row.depends_on_id].append(row.dependent_id)
-                if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
-                    causes[row.depends_on_id] = row.depends_on_id
-                elif row.state == RunState.SCHEDULED:
-                    (next_frontier if row.depth == MAX_DEPTH else seen).add(row.depends_on_id)
-        frontier = next_frontier - seen
+
+    def next_id(row: Any) -> str | None:
+        return row.depends_on_id if row.state == RunState.SCHEDULED else None
+
+    for row in _traverse(connection, _WAITING_UPSTREAM, run_ids, next_id):
+        dependents[row.depends_on_id].append(row.dependent_id)
+        if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
+            causes[row.depends_on_id] = row.depends_on_id
     affected = list(causes)
     for depends_on_id in affected:
         for dependent_id in dependents[depends_on_id]:
@@ -244,23 +256,9 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
 
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the batches that depend on these IDs, directly or through blocked runs."""
-    batch_ids: set[str] = set()
-    seen: set[str] = set()
-    frontier = set(ids)
-    while frontier:
-        seen |= frontier
-        next_frontier: set[str] = set()
-        for chunk in batched(sorted(frontier), BATCH_SIZE):
-            rows: Any = connection.execute(_DEPENDENTS, {"ids": chunk})
-            for _, dependent_id, depth, run_id, batch in rows:
-                if run_id is None:
-                    batch_ids.add(dependent_id)
-                else:
-                    (next_frontier if depth == MAX_DEPTH else seen).add(run_id)
-                    if batch is not None:
-                        batch_ids.add(parse_batch_id(batch))
-        frontier = next_frontier - seen
-    return batch_ids
+    rows = list(_traverse(connection, _DEPENDENTS, ids, lambda row: row.id))
+    adopters = {row.dependent_id for row in rows if row.id is None}
+    return adopters | {parse_batch_id(row.batch) for row in rows if row.batch is not None}
 
 
 class Upstream:

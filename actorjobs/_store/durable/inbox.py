@@ -18,7 +18,7 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import NIL_ID, Run, RunState, describe_state
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store.context import StoreContext, reads, writes
 from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, wake_unless_lost
@@ -35,7 +35,7 @@ from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.jobs import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
-from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 
@@ -78,12 +78,8 @@ class Delivery(NamedTuple):
     due: NextAttempt | None = None
 
 
-class Inbox(Repository):
+class Inbox(TransactionalRepository):
     """The repository behind `store.inbox`."""
-
-    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
-        super().__init__(context)
-        self._user_transactions = user_transactions
 
     @writes
     def send(self, connection: Connection, outgoing: Sequence[Message]) -> Sequence[Delivery | Exception]:

@@ -27,7 +27,6 @@ from actorjobs._model.journal import (
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import (
-    Repository,
     StoreContext,
     build_events,
     fence_conditions,
@@ -64,7 +63,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.cipher import COLUMNS
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
-from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, LeaseLost
 
@@ -104,15 +103,11 @@ _SUSPENDED = select(runs.c.id, runs.c.state, runs.c.attempt, runs.c.generation, 
 )
 
 
-class JournalStore(Repository):
+class JournalStore(TransactionalRepository):
     """The repository behind `store.journal`.
 
     Every write of an attempt is fenced, and can be repeated if its response is lost.
     """
-
-    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
-        super().__init__(context)
-        self._user_transactions = user_transactions
 
     @reads
     def load(self, connection: Connection, fences: Sequence[Fence]) -> Sequence[Snapshot | LeaseLost]:

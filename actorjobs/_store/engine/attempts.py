@@ -20,7 +20,6 @@ from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     RUNNING_SQL,
-    WAITING_SQL,
     as_indexed,
     attempts,
     attempts_without_logs,
@@ -114,8 +113,7 @@ class Attempts:
         failing: dict[str, str] = {}
         by_id = ClaimById(self._context.dialect.syntax)
         for queue in {request.queue for request in requests}:
-            due = (runs.c.namespace == self._context.namespace, runs.c.queue == queue, as_indexed(WAITING_SQL))
-            query = select(runs.c.id).where(*due, runs.c.available_at <= now)
+            query = select(runs.c.id).where(*self._context.is_waiting_in(queue), runs.c.available_at <= now)
             ordered = query.order_by(runs.c.priority.desc(), runs.c.available_at).limit(MAX_INDIVIDUAL_CLAIMS)
             for run_id in connection.execute(ordered.with_for_update(skip_locked=True)).scalars().all():
                 savepoint = connection.begin_nested()
@@ -339,8 +337,7 @@ def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> di
     ids = [settlement.fence.run_id for settlement in rejected]
     rows = connection.execute(attempts_without_logs.where(attempts.c.run_id.in_(ids)))
     recorded = {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
-    query = select(runs.c.id, runs.c.attempt, runs.c.state, runs.c.claimed_by).where(runs.c.id.in_(ids))
-    for run in filter(is_first_success, connection.execute(query).mappings()):
+    for run in filter(is_first_success, connection.execute(_OWNERS, {"ids": ids}).mappings()):
         recorded[run["id"], 1, run["claimed_by"], Outcome.SUCCEEDED.value] = RunState.SUCCEEDED
     return recorded
 

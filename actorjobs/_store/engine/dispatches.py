@@ -14,7 +14,7 @@ from functools import partial
 from sqlalchemy import Connection, select
 
 from actorjobs._jobs.dispatch.envelopes import shared_views
-from actorjobs._model.run import Accepted, Envelope
+from actorjobs._model.run import Accepted, Envelope, has_exclusive_key
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, delete_runs
 from actorjobs._store.engine.extensions import AdmissionPolicy
@@ -25,6 +25,8 @@ from actorjobs._store.user_transactions import FastPath, UserTransactions
 from actorjobs._support.sequences import batched
 from actorjobs.errors import InvalidOption, StorePermissionDenied, StoreUnavailable
 
+KEY_LOCK_TIMEOUT = 5.0
+"""The time to wait for an idempotency or unique key that another transaction holds."""
 RETRY_LOCK_TIMEOUT = 0.1
 
 CONFLICT_VANISHED = "The run that conflicts with this dispatch kept disappearing. Dispatch again."
@@ -102,8 +104,9 @@ class Dispatches:
     ) -> Sequence[Accepted] | None:
         context = self._context
         new = self._prepare_one(envelopes)
-        if new is not None and context.dialect.try_insert_one(
-            connection, context.namespace, new, lock_timeout=self._admission.lock_timeout(new[0]), schema=schema
+        timeout = KEY_LOCK_TIMEOUT if new and has_exclusive_key(new[0]) else None
+        if new and context.dialect.try_insert_one(
+            connection, context.namespace, new, lock_timeout=timeout, schema=schema
         ):
             return [Accepted(run_id=new[1]["id"], existing=False)]
         return None
@@ -153,7 +156,8 @@ class Dispatches:
         self, connection: Connection, envelopes: Sequence[Envelope], key_wait_seconds: float | None = None
     ) -> list[Accepted | Exception]:
         """Insert envelopes as `insert` does, within an open store transaction."""
-        result = self._admission.admit(connection, envelopes, envelopes_to_rows(envelopes), key_wait_seconds)
+        rows = envelopes_to_rows(envelopes)
+        result = self._admission.admit(connection, envelopes, rows, key_wait_seconds or KEY_LOCK_TIMEOUT)
         result.apply()
         return result.results
 
@@ -199,7 +203,7 @@ class Dispatches:
     def _accept_all(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
     ) -> list[Accepted]:
-        admission = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes))
+        admission = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes), KEY_LOCK_TIMEOUT)
         results = admission.results
         for index, result in enumerate(results):
             if isinstance(result, Exception):

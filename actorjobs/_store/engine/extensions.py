@@ -14,8 +14,8 @@ path: one call to the dialect, which some databases execute as a single statemen
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Protocol, TypeAlias
 
 from sqlalchemy import Connection
 
@@ -50,12 +50,8 @@ class AdmissionPolicy(Protocol):
         """Return `False` if a plain insert is enough as long as it does not conflict."""
         ...
 
-    def lock_timeout(self, envelope: Envelope) -> float | None:
-        """Return the time that an insert may wait for the envelope's key, if it has one."""
-        ...
-
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
     ) -> AdmissionResult:
         """Insert each row, or resolve its envelope to an existing run or an error.
 
@@ -64,7 +60,7 @@ class AdmissionPolicy(Protocol):
 
         Raises:
             LockTimeout: Another transaction held a lock for longer than `lock_timeout`
-                seconds, or the default timeout if that is `None`.
+                seconds.
         """
         ...
 
@@ -97,9 +93,8 @@ class SettleHook(Protocol):
         ...
 
 
-class ConflictResolver(Protocol):
-    """A function that repairs a run whose settlement violates a constraint."""
+ConflictResolver: TypeAlias = Callable[[Fence, Connection], bool]
+"""A function that repairs a run whose settlement violates a constraint.
 
-    def __call__(self, fence: Fence, connection: Connection, /) -> bool:
-        """Return `True` if the conflict is resolved and settling should be retried."""
-        ...
+It returns `True` if the conflict is resolved and settling should be retried.
+"""

@@ -64,7 +64,7 @@ class Workers(Repository):
     @writes
     def save_scripts(self, connection: Connection) -> None:
         """Save the import paths of this process's handlers, for clients without the jobs."""
-        self._context.scripts.save(connection)
+        self._context.jobs.save_scripts(connection)
 
     async def heartbeat(self, owner: str, *, loop_lag: float = 0.0, is_draining: bool = False) -> int | None:
         """Renew the lease and count the older active workers, up to `MAX_LEADERS`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial
 from operator import itemgetter
@@ -47,8 +47,6 @@ from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
 
-KEY_LOCK_TIMEOUT = 5.0
-"""The time to wait for an idempotency or unique key that another transaction holds."""
 MAX_INSERT_ATTEMPTS = 10
 """The maximum number of insert attempts if the conflicting run keeps disappearing."""
 Successors: TypeAlias = list[tuple[str, str]]
@@ -181,12 +179,8 @@ class Admission:
             return True
         return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
-    @property
-    def key_lock_timeout(self) -> float:
-        return KEY_LOCK_TIMEOUT
-
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
     ) -> AdmissionResult:
         """Validate and insert the envelopes, and resolve conflicts with other runs."""
         uniform = isinstance(envelopes, Envelopes)
@@ -197,7 +191,8 @@ class Admission:
             envelopes, rows = self._validate(connection, envelopes, rows, result)
         valid = {index: (envelopes[index], row) for index, row in enumerate(rows) if not isinstance(row, Exception)}
 
-        with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_LOCK_TIMEOUT):
+        has_keys = any(has_exclusive_key(envelope) for envelope, _ in valid.values())
+        with self._context.dialect.lock_timeout_scope(connection, lock_timeout) if has_keys else nullcontext():
             results = {} if uniform else self._follow_releases(connection, valid, result)
             valid = {index: new for index, new in valid.items() if index not in results}
             results |= self._insert(connection, valid, result, uniform=uniform, share_lookups=not has_references)
@@ -231,13 +226,6 @@ class Admission:
         }
         errors.update(result.plan_successors(replays))
         return [as_blocked(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
-
-    def _limit_lock_wait(
-        self, connection: Connection, valid: Iterable[NewRun], seconds: float
-    ) -> AbstractContextManager[None]:
-        if any(has_exclusive_key(envelope) for envelope, _ in valid):
-            return self._context.dialect.lock_timeout_scope(connection, seconds)
-        return nullcontext()
 
     def _insert(
         self,

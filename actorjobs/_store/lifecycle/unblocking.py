@@ -17,7 +17,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
-from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, delete, func, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -35,6 +35,7 @@ from actorjobs._store.dependencies.batches import (
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
+    WITH_UPSTREAM,
     find_current_link,
     find_dependent_batches,
     find_failed_dependencies,
@@ -299,41 +300,23 @@ def _with_due(result: UnblockResult, more: Sequence[NextAttempt]) -> UnblockResu
     return replace(result, due=(*result.due, *more)) if more else result
 
 
-_DEPENDENCIES = (
-    select(
-        dependencies.c.dependent_id,
-        dependencies.c.depends_on_id,
-        upstream_runs.c.job,
-        upstream_runs.c.state,
-        batches.c.name,
-        batches.c.state,
-    )
-    .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-    .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
-    .order_by(dependencies.c.dependent_id, dependencies.c.depends_on_id)
-)
+_DEPENDENCIES = select(
+    dependencies.c.dependent_id.label("run_id"),
+    dependencies.c.depends_on_id,
+    batches.c.id.is_not(None).label("is_batch"),
+    func.coalesce(batches.c.name, upstream_runs.c.job).label("name"),
+    func.coalesce(batches.c.state, upstream_runs.c.state).label("state"),
+).select_from(WITH_UPSTREAM)
 
 
 def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
-    rows: Any = connection.execute(query)
-    return [
-        Dependency(
-            run_id=run_id,
-            depends_on_id=depends_on_id,
-            is_batch=name is not None,
-            name=name or job,
-            state=batch_state or state,
-        )
-        for run_id, depends_on_id, job, state, name, batch_state in rows
-    ]
+    ordered = query.order_by(dependencies.c.dependent_id, dependencies.c.depends_on_id)
+    return [Dependency(**row) for row in connection.execute(ordered).mappings()]
 
 
 _UNMET = (
-    select(
-        dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id.label("batch")
-    )
-    .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-    .outerjoin(batches, batches.c.id == dependencies.c.depends_on_id)
+    select(dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id)
+    .select_from(WITH_UPSTREAM)
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
     .where(or_(batches.c.state.is_(None), batches.c.state != BatchState.SUCCEEDED.value))
 )
@@ -471,13 +454,8 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     """Merge the results of dependencies into the payloads of the runs that take them."""
     query = (
         select(
-            dependencies.c.dependent_id,
-            dependencies.c.depends_on_id,
-            dependencies.c.input_fields,
-            runs.c.job,
-            runs.c.payload,
-            runs.c.version,
-            dependencies.c.source_version,
+            dependencies,
+            *runs.c["job", "payload", "version"],
             upstream_runs.c.job.label("upstream_job"),
             upstream_runs.c.version.label("upstream_version"),
             upstream_runs.c.result_version,

@@ -14,7 +14,7 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.keys import KeyLocks, load_limiters
 from actorjobs._store.schema.columns import force_index
-from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, queues, runs
+from actorjobs._store.schema.tables import queues, runs
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 
 
@@ -63,9 +63,8 @@ class DepthStore(Repository):
 
     def _select_due(self, connection: Connection, queue: str, *columns: Any) -> Select[Any]:
         context = self._context
-        query = select(*columns).where(runs.c.namespace == context.namespace, runs.c.queue == queue)
-        query = query.where(as_indexed(WAITING_SQL), runs.c.available_at <= context.now(connection))
-        query = query.where(runs.c.partition_key < PARKED)
+        is_due = runs.c.available_at <= context.now(connection)
+        query = select(*columns).where(*context.is_waiting_in(queue), is_due, runs.c.partition_key < PARKED)
         return force_index(query, runs, "actorjobs_runs_due")
 
     def _read_capacity(self, connection: Connection, keys: set[str]) -> Counter[str]:

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any
 
 from sqlalchemy import (
     ColumnElement,
@@ -34,7 +34,7 @@ from actorjobs._store.reports import Backlog, QueueCounts
 from actorjobs._store.schema.columns import force_index, to_micros
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
 from actorjobs._store.sql.rows import Row, sanitize_row
-from actorjobs._store.sql.scan_cursor import PRIORITIES, scan_cursor
+from actorjobs._store.sql.scan_cursor import PRIORITIES, ScanCursor
 
 FULL_SCAN_SHARE = 0.02
 """The maximum fraction of a worker's time spent on polls that scan the whole index.
@@ -43,12 +43,16 @@ The fraction is small because a thousand idle workers may all be polling.
 """
 
 
+_Counts = defaultdict[str, tuple[int, int, float]]
+"""By queue, the number of runs, the number of due runs, and the oldest due run's age in seconds."""
+
+
 class QueueStore(Repository):
     """The repository behind `store.queues`."""
 
     def __init__(self, context: StoreContext) -> None:
         super().__init__(context)
-        self._cursor = scan_cursor(context.pacing, full_scan_share=FULL_SCAN_SHARE)
+        self._cursor = ScanCursor(monotonic=context.pacing.stopwatch, full_scan_share=FULL_SCAN_SHARE)
         self._snapshot = PartitionSnapshot()
         """The last poll's snapshot. The next poll tracks its queues and keys."""
 
@@ -101,7 +105,7 @@ class QueueStore(Repository):
         statement = build_poll_query(
             dialect.syntax, binds_time=dialect.binds_time, with_partitions=bool(self._snapshot.partitions)
         )
-        rows = connection.execute(statement, {**values, "now": clock.now()} if dialect.binds_time else values)
+        rows = connection.execute(statement, values | dialect.time_parameters())
         entries: list[tuple[Any, ...]] = [tuple(row) for row in rows]
         [moment] = (entry[-1] for entry in entries if entry[0] == "now")
         to_datetime = dialect.syntax.to_datetime
@@ -151,16 +155,16 @@ class QueueStore(Repository):
         retrying = self._count_in_state(connection, RunState.RETRYING, runs.c.available_at > now)
         due_retries = self._count_in_state(connection, RunState.RETRYING, runs.c.available_at <= now)
         dead = self._count_in_state(connection, RunState.DEAD_LETTERED)
-        waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, stats=_due_aggregates(now))
+        waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, now=now)
         declared = connection.execute(
             select(queues.c.name).where(queues.c.namespace == self._context.namespace)
         ).scalars()
 
         def build_counts(name: str) -> QueueCounts:
-            total, ready, since = waiting[name]
+            total, ready, age = waiting[name]
             return QueueCounts(
                 ready=ready,
-                oldest_age=_age(since, now),
+                oldest_age=age,
                 scheduled=max(total - ready - retrying.get(name, 0), 0),
                 retrying=retrying.get(name, 0),
                 running=running[name][0],
@@ -201,25 +205,25 @@ class QueueStore(Repository):
             counts[str(queue)] += count
         return counts
 
-    def _count_by_queue(
-        self, connection: Connection, *conditions: str, stats: Sequence[ColumnElement[Any]] = ()
-    ) -> list[Mapping[str, Sequence[Any]]]:
-        """Return the run count and `stats` by queue, once per condition.
+    def _count_by_queue(self, connection: Connection, *conditions: str, now: datetime) -> list[_Counts]:
+        """Return the counts by queue, once per condition.
 
         Each condition must have its own index. All conditions are counted in one
         statement, because a run could change state between two statements.
         """
         in_namespace = runs.c.namespace == self._context.namespace
+        is_due = runs.c.available_at <= now  # The index of waiting runs has their due times but not their states.
+        stats = func.count(case((is_due, 1))), func.min(case((is_due, runs.c.available_at)))
         queries: list[Select[Any]] = [
             select(literal_column(str(index), Integer), runs.c.queue, func.count(), *stats)
             .where(in_namespace, as_indexed(condition))
             .group_by(runs.c.queue)
             for index, condition in enumerate(conditions)
         ]
-        counts = [defaultdict[str, Sequence[Any]](lambda: _NO_RUNS) for _ in conditions]
-        for index, queue, *numbers in map(tuple[Any, ...], connection.execute(union_all(*queries))):
-            counts[index][str(queue)] = numbers
-        return list(counts)
+        counts = [_Counts(lambda: (0, 0, 0.0)) for _ in conditions]
+        for index, queue, total, ready, since in map(tuple[Any, ...], connection.execute(union_all(*queries))):
+            counts[index][str(queue)] = total, ready, max((now - (since or now)).total_seconds(), 0.0)
+        return counts
 
     def _count_in_state(
         self, connection: Connection, state: RunState, *conditions: ColumnElement[bool]
@@ -240,33 +244,16 @@ class QueueStore(Repository):
         query = select(queues).where(queues.c.namespace == self._context.namespace)
         conditions = [RUNNING_SQL, WAITING_SQL] if count_waiting else [RUNNING_SQL]
         now = self._context.now(connection)
-        running, *rest = self._count_by_queue(connection, *conditions, stats=_due_aggregates(now))
-        waiting = rest[0] if rest else defaultdict[str, Sequence[Any]](lambda: _NO_RUNS)
+        running, *rest = self._count_by_queue(connection, *conditions, now=now)
+        waiting = rest[0] if rest else _Counts(lambda: (0, 0, 0.0))
         declared = {str(row["name"]): row for row in connection.execute(query).mappings()}
 
         def build_info(name: str) -> QueueInfo:
-            total, ready, since = waiting[name]
-            numbers = {"waiting": total, "ready": ready, "oldest_age": _age(since, now), "running": running[name][0]}
+            total, ready, age = waiting[name]
+            numbers = {"waiting": total, "ready": ready, "oldest_age": age, "running": running[name][0]}
             return replace(_row_to_queue(declared.get(name, {"name": name})), **numbers)
 
         return [build_info(name) for name in sorted({*declared, *waiting, *running})]
-
-
-_NO_RUNS: Final = (0, 0, None)
-"""The counts of a queue without runs."""
-
-
-def _due_aggregates(now: datetime) -> Sequence[ColumnElement[Any]]:
-    """Return aggregates for the number of due runs and the earliest due time.
-
-    The index of waiting runs contains their due times but not their states.
-    """
-    is_due = runs.c.available_at <= now
-    return func.count(case((is_due, 1))), func.min(case((is_due, runs.c.available_at)))
-
-
-def _age(since: datetime | None, now: datetime) -> float:
-    return 0.0 if since is None else max((now - since).total_seconds(), 0.0)
 
 
 def _row_to_queue(row: Row) -> QueueInfo:

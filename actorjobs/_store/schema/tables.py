@@ -156,6 +156,12 @@ class OrderRank(IntEnum):
     """The run is a dead letter that blocks the runs behind its recorded position."""
 
 
+def settled_digest_sql(id_text: str, *, state: str, is_finished: str) -> str:
+    """Build the unique digest of a run after a settlement, from SQL expressions."""
+    return f"""CASE WHEN {state} = 'succeeded' THEN {SUCCEEDED_DIGEST}
+  WHEN {is_finished} THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END""".format(id=id_text)
+
+
 def as_indexed(condition: str) -> Any:
     """Wrap the condition of a partial index for use in a query.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -40,29 +41,24 @@ class ErrorGroups(Repository):
         conditions = [build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
         conditions += [] if group_id is None else [runs.c.error_group == group_id]
         name = runs.c.error_group
-        count = func.count()
-        stats: dict[str, dict[RunState, tuple[int, str, str]]] = {}
+        counts = defaultdict[str, Counter[RunState]](Counter)
+        ids = defaultdict[str, list[str]](list)
         for state in FAILING:
-            query = select(name, count, min_id(runs.c.id), max_id(runs.c.id))
+            query = select(name, func.count(), min_id(runs.c.id), max_id(runs.c.id))
             query = query.where(*conditions, runs.c.state == state.value).group_by(name)
             rows: Any = connection.execute(force_index(query, runs, "actorjobs_runs_listed"))
             for group, number, first, last in rows:
-                stats.setdefault(group, {})[state] = (number, first, last)
-        largest = sorted(stats, key=lambda group: -sum(entry[0] for entry in stats[group].values()))[:MAX_GROUPS]
-        oldest = {group: min(entry[1] for entry in stats[group].values()) for group in largest}
-        newest = {group: max(entry[2] for entry in stats[group].values()) for group in largest}
+                counts[group][state] = number
+                ids[group] += first, last
+        largest = sorted(counts, key=lambda group: -counts[group].total())[:MAX_GROUPS]
+        oldest = {group: min(ids[group]) for group in largest}
+        newest = {group: max(ids[group]) for group in largest}
         query = self._context.listed_runs.where(runs.c.id.in_({*oldest.values(), *newest.values()}))
         loaded = self._context.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
         resumable = _find_resumable(connection, list(newest.values()))
         return [
-            _build_group(
-                group,
-                {state: entry[0] for state, entry in stats[group].items()},
-                failed[first],
-                failed[last],
-                resumable,
-            )
+            _build_group(group, counts[group], failed[first], failed[last], resumable)
             for group in largest
             if (first := oldest[group]) in failed and (last := newest[group]) in failed
         ]

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 import orjson
@@ -20,7 +22,7 @@ from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import ProgressRow, Row
-from actorjobs._store.sql.scan_cursor import scan_cursors
+from actorjobs._store.sql.scan_cursor import PRIORITIES, ScanCursor
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs._support.pacing import get_pacing
@@ -83,7 +85,9 @@ class Dialect(ABC):
 
         This is the case if the database has no clock or the clock is virtual.
         """
-        self._cursors = scan_cursors(get_pacing(clock))
+        new_cursor = partial(ScanCursor, priority_levels=PRIORITIES, monotonic=get_pacing(clock).stopwatch)
+        self._cursors = defaultdict[tuple[str, str, bool], ScanCursor](new_cursor)
+        """The scan cursors by namespace, queue, and `poison_candidates`."""
 
     @abstractmethod
     def add_runs(

@@ -24,52 +24,16 @@ _HISTORIES = select(jobs.c.name, jobs.c.history).where(jobs.c.namespace == bindp
 _ALL_HISTORIES = text("SELECT name, history FROM actorjobs_jobs WHERE namespace = :namespace")
 
 
-class ScriptResolver:
-    """The import paths of handlers, as this process or else the latest worker defines them."""
-
-    def __init__(self, namespace: str, dialect: Dialect) -> None:
-        self.definitions: Mapping[str, Definition] = {}
-        """The jobs that this process has registered, by name."""
-        self._namespace = namespace
-        self._dialect = dialect
-        self._stored: Mapping[str, str] = {}
-        self._loaded_at = -math.inf
-
-    def resolve(self, connection: Connection, job: str) -> str | None:
-        definition = self.definitions.get(job)
-        if definition is not None:
-            return definition.script
-        if time.monotonic() - self._loaded_at > CACHE_SECONDS:
-            self._stored = self._load(connection)
-            self._loaded_at = time.monotonic()
-        return self._stored.get(job)
-
-    def save(self, connection: Connection) -> None:
-        """Store this process's paths, in name order to avoid deadlocks with other workers."""
-        stored = self._load(connection) if self.definitions else {}
-        new: list[dict[str, str]] = []
-        for name, script in sorted((name, job.script) for name, job in self.definitions.items() if job.script):
-            if name not in stored:
-                new.append({"namespace": self._namespace, "name": name, "script": script})
-            elif stored[name] != script:
-                is_job = jobs.c.namespace == self._namespace, jobs.c.name == name
-                connection.execute(update(jobs).where(*is_job).values(script=script))
-        if new:
-            connection.execute(self._dialect.insert_or_ignore(jobs), new)
-
-    def _load(self, connection: Connection) -> dict[str, str]:
-        query = select(jobs.c.name, jobs.c.script).where(jobs.c.namespace == self._namespace)
-        return {row.name: row.script for row in connection.execute(query)}
-
-
 class JobHistories:
-    """The jobs of this process, and their histories as last read from the store."""
+    """The jobs of this process, and their histories and import paths as last read from the store."""
 
     def __init__(self, namespace: str, dialect: Dialect, definitions: Mapping[str, Definition]) -> None:
         self.definitions = definitions
         self._namespace = namespace
         self._dialect = dialect
         self._loaded: dict[str, JobHistory] = {}
+        self._scripts: Mapping[str, str] = {}
+        self._scripts_loaded_at = -math.inf
 
     def get(self, job: str) -> JobHistory:
         return self._loaded.get(job) or initial_history(job)
@@ -97,6 +61,33 @@ class JobHistories:
             original = history.names[0] if len(history.names) > 1 else None
             statement = update(jobs).where(jobs.c.namespace == self._namespace, jobs.c.name == name)
             connection.execute(statement.values(original_name=original, history=orjson.dumps(history).decode()))
+
+    def script(self, connection: Connection, job: str) -> str | None:
+        """Return the import path of a handler, as this process or else the latest worker defines it."""
+        definition = self.definitions.get(job)
+        if definition is not None:
+            return definition.script
+        if time.monotonic() - self._scripts_loaded_at > CACHE_SECONDS:
+            self._scripts = self._load_scripts(connection)
+            self._scripts_loaded_at = time.monotonic()
+        return self._scripts.get(job)
+
+    def save_scripts(self, connection: Connection) -> None:
+        """Store this process's paths, in name order to avoid deadlocks with other workers."""
+        stored = self._load_scripts(connection) if self.definitions else {}
+        new: list[dict[str, str]] = []
+        for name, script in sorted((name, job.script) for name, job in self.definitions.items() if job.script):
+            if name not in stored:
+                new.append({"namespace": self._namespace, "name": name, "script": script})
+            elif stored[name] != script:
+                is_job = jobs.c.namespace == self._namespace, jobs.c.name == name
+                connection.execute(update(jobs).where(*is_job).values(script=script))
+        if new:
+            connection.execute(self._dialect.insert_or_ignore(jobs), new)
+
+    def _load_scripts(self, connection: Connection) -> dict[str, str]:
+        query = select(jobs.c.name, jobs.c.script).where(jobs.c.namespace == self._namespace)
+        return {row.name: row.script for row in connection.execute(query)}
 
 
 def is_other_name(namespace: str, job: str | ColumnElement[str]) -> ColumnElement[bool]:

@@ -11,13 +11,11 @@ was slow to commit, or runs of jobs that the worker has since registered.
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._support.pacing import Pacing
 
 PRIORITIES = 10
 SLOW_SECONDS = 0.02
@@ -48,12 +46,10 @@ class ScanCursor:
         self,
         *,
         priority_levels: int = 1,
-        slow_seconds: float = SLOW_SECONDS,
         full_scan_share: float = FULL_SCAN_SHARE,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._full_scan_share = full_scan_share
-        self._slow_seconds = slow_seconds
         self._monotonic = monotonic
         self._full_scan_start = [EPOCH] * priority_levels
         self._positions = [EPOCH + SLACK] * priority_levels
@@ -68,14 +64,9 @@ class ScanCursor:
         scans that are sent together, and that therefore share the elapsed time.
         """
         now = self._monotonic()
-        if self._is_slow and (now < self._next_full_scan or not allow_full_scan):
-            return Search(
-                [position - SLACK for position in self._positions],
-                is_complete=False,
-                started_at=now,
-                group_size=group_size,
-            )
-        return Search(self._full_scan_start, is_complete=True, started_at=now, group_size=group_size)
+        is_complete = not self._is_slow or (allow_full_scan and now >= self._next_full_scan)
+        since = self._full_scan_start if is_complete else [position - SLACK for position in self._positions]
+        return Search(since, is_complete, started_at=now, group_size=group_size)
 
     def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
         """Advance the cursor after a scan, and return whether the scan was slow.
@@ -94,23 +85,8 @@ class ScanCursor:
             self._positions[priority] = position if search.is_complete else max(self._positions[priority], position)
         if now is not None:
             self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
-        is_slow = elapsed / search.group_size > self._slow_seconds
+        is_slow = elapsed / search.group_size > SLOW_SECONDS
         if search.is_complete:
             self._is_slow = is_slow
             self._next_full_scan = search.started_at + max(FULL_SCAN_INTERVAL, elapsed / self._full_scan_share)
         return is_slow
-
-
-def scan_cursor(pacing: Pacing, *, priority_levels: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
-    """Create a cursor that times its scans with the stopwatch of `pacing`."""
-    return ScanCursor(
-        priority_levels=priority_levels,
-        slow_seconds=SLOW_SECONDS,
-        full_scan_share=full_scan_share,
-        monotonic=pacing.stopwatch,
-    )
-
-
-def scan_cursors(pacing: Pacing) -> defaultdict[tuple[str, str, bool], ScanCursor]:
-    """Create cursors on demand, keyed by namespace, queue, and `poison_candidates`."""
-    return defaultdict(lambda: scan_cursor(pacing, priority_levels=PRIORITIES))

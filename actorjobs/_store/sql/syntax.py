@@ -68,18 +68,6 @@ class SqlSyntax:
         """The clause that locks rows and skips locked ones, if there are row locks."""
         return f"{self.locks} SKIP LOCKED" if self.locks else ""
 
-    def text(self, sql: str) -> TextClause:
-        """Build a text statement.
-
-        The parameters `ids`, `jobs`, `keys`, `queues`, and `limited` are lists, whose
-        values must come from `pack` or `pack_ids`.
-        """
-        names = [
-            name for name in ("ids", "jobs", "keys", "queues", "limited") if self.expands_lists and f":{name}" in sql
-        ]
-        lists: list[Any] = [bindparam(name, expanding=True) for name in names]
-        return text(sql).bindparams(*lists)
-
 
 def union_all(queries: Sequence[str]) -> str:
     """Combine queries. On MySQL, each may have its own order, limit, and locking clause."""
@@ -90,7 +78,13 @@ def union_all(queries: Sequence[str]) -> str:
 def statement(syntax: SqlSyntax, sql: str) -> TextClause:
     """Build a text statement whose `now`, `at`, and `since` parameters are timestamps.
 
+    The parameters `ids`, `jobs`, `keys`, `queues`, and `limited` are lists, whose values
+    must come from `pack` or `pack_ids`.
+
     The result is cached, because all stores use the same statements.
     """
     timestamps = sorted(set(re.findall(r":(now|at|since|each_since\w*)\b", sql)))
-    return syntax.text(sql).bindparams(*(bindparam(name, type_=UtcDateTime) for name in timestamps))
+    parameters: list[Any] = [bindparam(name, type_=UtcDateTime) for name in timestamps]
+    lists = ("ids", "jobs", "keys", "queues", "limited") if syntax.expands_lists else ()
+    parameters += [bindparam(name, expanding=True) for name in lists if f":{name}" in sql]
+    return text(sql).bindparams(*parameters)

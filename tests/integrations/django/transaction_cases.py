@@ -13,6 +13,7 @@ from django.db import InternalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 import actorjobs as aj
+from actorjobs._store.engine import dispatches
 from actorjobs._store.lifecycle import admission
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.job_cases import get_state
@@ -109,7 +110,7 @@ class Failures(TransactionTestCase):
     """Another open transaction holds an idempotency key, so dispatching with it fails."""
 
     def setUp(self) -> None:
-        self.enterContext(mock.patch.object(admission, "KEY_LOCK_TIMEOUT", 0.05))
+        self.enterContext(mock.patch.object(dispatches, "KEY_LOCK_TIMEOUT", 0.05))
         own = connections["default"]
         connections["default"] = self.enterContext(closing(own.copy()))
         transaction.set_autocommit(False)

@@ -87,7 +87,7 @@ class Reading(StoreFixtures):
         [first] = await accepted(store, envelope())
         ids = [first, *await accepted(store, envelope(after=(After(id=first),)), envelope(tenant="acme"))]
         await store.queues.set(QUEUE, is_paused=True)
-        store.scripts.definitions = {JOB: job(JOB)(handler)._definition}  # Otherwise, the stored paths are read too.
+        store.cipher.jobs[JOB] = job(JOB)(handler)._definition  # Otherwise, the stored paths are read too.
         for call in (store.runs.get(ids[1]), store.runs.get_each(ids), store.runs.waiting(QUEUE, 10)):
             with statements() as executed:
                 await call

@@ -127,9 +127,7 @@ class MysqlDialect(Dialect):
     def try_insert_one(
         self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
     ) -> bool:
-        values = present_values(namespace, new)
-        if self.binds_time:
-            values["now"] = self._clock.now()
+        values = present_values(namespace, new) | self.time_parameters()
         if schema is not None:
             values["database"] = schema
         try:

@@ -10,13 +10,11 @@ from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.backends.mysql.schema import MysqlSchema
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import (
-    FINISHED_DIGEST,
     STARTED_DIGEST,
-    SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
-    WAITING_DIGEST,
     WAITING_SQL,
     runs,
+    settled_digest_sql,
 )
 from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
 from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
@@ -172,6 +170,5 @@ SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_att
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished,
-  r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=ID_TEXT)}
-    WHEN d.is_finished THEN {FINISHED_DIGEST.format(id=ID_TEXT)} ELSE {WAITING_DIGEST.format(id=ID_TEXT)} END
+  r.unique_digest = {settled_digest_sql(ID_TEXT, state="d.state", is_finished="d.is_finished")}
 """

@@ -46,18 +46,16 @@ from actorjobs._store.backends.postgres.schema import PostgresSchema
 from actorjobs._store.backends.postgres.standby import HAS_SYNCHRONOUS_STANDBY
 from actorjobs._store.schema.columns import ID_ARRAY_SQL, HexBytes, UtcDateTime, Uuid, read_id
 from actorjobs._store.schema.tables import (
-    FINISHED_DIGEST,
     FRESH_SECONDS,
     IN_RUN_ROW_SQL,
     KEEPS_REASON_SQL,
     RESPONSIVE_SQL,
     STARTED_DIGEST,
-    SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
-    WAITING_DIGEST,
     WAITING_SQL,
     attempts,
     runs,
+    settled_digest_sql,
     steps,
 )
 from actorjobs._store.sql.database import fetch_many
@@ -398,9 +396,7 @@ settled AS (
     finished_at = CASE WHEN l.is_finished OR l.is_canceled THEN t.now END,
     expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
     partition_key = '', seq = u.seq + CASE WHEN l.is_finished OR l.is_canceled THEN 0 ELSE 1 END,
-    unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=_ID_TEXT)}
-      WHEN l.is_finished OR l.is_canceled THEN {FINISHED_DIGEST.format(id=_ID_TEXT)}
-      ELSE {WAITING_DIGEST.format(id=_ID_TEXT)} END
+    unique_digest = {settled_digest_sql(_ID_TEXT, state="l.state", is_finished="l.is_finished OR l.is_canceled")}
   FROM locked l, t
   WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
   RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.log,
@@ -502,9 +498,6 @@ class PostgresDialect(Dialect):
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)
-        self._time_parameters: Callable[[], dict[str, Any]] = (
-            (lambda: {"now": clock.now()}) if self.binds_time else dict
-        )
         self._add_each = standby.mark_as_change(self._prepare(_ADD_EACH))
         self._add_uniform = standby.mark_as_change(self._prepare(_ADD_UNIFORM))
         self._claim = self._prepare(_CLAIM_DUE)
@@ -543,7 +536,7 @@ class PostgresDialect(Dialect):
             # Most values are null, and omitting them halves what the server has to
             # parse.
             rows.append({name: value for name, value in (row | timing).items() if value is not None})
-        values = _encode_rows(rows, "payload") | {"ns": namespace} | self._time_parameters()
+        values = _encode_rows(rows, "payload") | {"ns": namespace} | self.time_parameters()
         if uniform:
             # Send newline-separated text, because asyncpg is much slower with arrays.
             # The JSON values contain no newlines.
@@ -579,13 +572,13 @@ class PostgresDialect(Dialect):
     def try_insert_one(
         self, connection: Connection, namespace: str, new: NewRun, *, lock_timeout: float | None, schema: object = None
     ) -> bool:
-        values = present_values(namespace, new) | self._time_parameters()
+        values = present_values(namespace, new) | self.time_parameters()
         if lock_timeout is not None:
             values["lock_timeout"] = f"{1000 * lock_timeout:.0f}ms"
         return any(row[0] for row in list(connection.execute(_build_insert_one(tuple(values), schema), values)))
 
     def insert_and_notify(self, connection: Connection, namespace: str, new: NewRun) -> bool | None:
-        values = present_values(namespace, new) | self._time_parameters()
+        values = present_values(namespace, new) | self.time_parameters()
         rows = list(connection.execute(_build_insert_one(tuple(values), None, _TRY_NOTIFY), values))
         return bool(rows[0][0]) if rows else None
 
@@ -594,7 +587,7 @@ class PostgresDialect(Dialect):
     ) -> list[ClaimResult]:
         searches: dict[str, Search] = {}
         parameters: list[dict[str, Any]] = []
-        where = {"ns": namespace, "owner": owner} | self._time_parameters()
+        where = {"ns": namespace, "owner": owner} | self.time_parameters()
         for request in requests:
             cursor = self._cursors[namespace, request.queue, request.poison_candidates]
             searches[request.queue] = cursor.begin(allow_full_scan=request.include_next_due, group_size=len(requests))
@@ -638,7 +631,7 @@ class PostgresDialect(Dialect):
         return None if cursor.end(search, ()) or request.include_next_due else ClaimResult(claims=())
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
-        where = {"ns": namespace, "queue": queue} | self._time_parameters()
+        where = {"ns": namespace, "queue": queue} | self.time_parameters()
         [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
@@ -657,7 +650,7 @@ class PostgresDialect(Dialect):
         statement = self._settle_unlocked if skip_locked else self._settle
         states: dict[tuple[str, int, str], RunState] = {}
         for chunk in split_by_size(rows, lambda row: len(row["result"] or ""), MAX_STATEMENT_LENGTH):
-            settled: Any = connection.execute(statement, _encode_rows(chunk, "result") | self._time_parameters())
+            settled: Any = connection.execute(statement, _encode_rows(chunk, "result") | self.time_parameters())
             states |= {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
@@ -676,7 +669,7 @@ class PostgresDialect(Dialect):
             rows, lambda row: len(row.get("result") or row["checkpoint"] or ""), MAX_STATEMENT_LENGTH
         )
         for chunk in chunks:
-            yield from connection.execute(statement, {"rows": orjson.dumps(chunk).decode()} | self._time_parameters())
+            yield from connection.execute(statement, {"rows": orjson.dumps(chunk).decode()} | self.time_parameters())
 
     def now(self, connection: Connection) -> datetime:
         if self.binds_time:

@@ -21,15 +21,13 @@ from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.wakeups import PENDING, SIGNAL_KEY, encode_topic, wake_workers_of
 from actorjobs._store.schema.columns import from_micros, read_id, to_bytes, to_micros
 from actorjobs._store.schema.tables import (
-    FINISHED_DIGEST,
     KEEPS_REASON_SQL,
     STARTED_DIGEST,
-    SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
-    WAITING_DIGEST,
     WAITING_SQL,
     attempts,
     runs,
+    settled_digest_sql,
     steps,
 )
 from actorjobs._store.sql.database import build_topic
@@ -123,8 +121,7 @@ UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = 
   seq = seq + 1 - :is_finished, actor = :actor, span_id = :span_id, trace_id = :trace_id,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
-  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST.format(id=_ID_TEXT)}
-    WHEN :is_finished THEN {FINISHED_DIGEST.format(id=_ID_TEXT)} ELSE {WAITING_DIGEST.format(id=_ID_TEXT)} END
+  unique_digest = {settled_digest_sql(_ID_TEXT, state=":state", is_finished=":is_finished")}
 WHERE {_FENCE}
 """
 
