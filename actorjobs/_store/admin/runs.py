@@ -139,12 +139,8 @@ class RunStore(Repository):
             due_times = changes.find_future_due_times(connection, [run], self._context.now(connection))
             envelope = envelope.model_copy(update={"run_at": due_times.get(run["id"])})
         # If the run has dependencies and has not started, the replay inherits them.
-        query = select(dependencies.c.depends_on_id, dependencies.c.input_fields).where(
-            dependencies.c.dependent_id == run_id
-        )
-        after = tuple(
-            After(id=row.depends_on_id, input_fields=from_json(row.input_fields)) for row in connection.execute(query)
-        )
+        rows = connection.execute(select(dependencies).where(dependencies.c.dependent_id == run_id))
+        after = tuple(After(id=row.depends_on_id, input_fields=from_json(row.input_fields)) for row in rows)
         return envelope.model_copy(update={"after": after}) if after else envelope
 
     @reads

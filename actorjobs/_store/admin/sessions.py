@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import Connection, delete, insert, or_, select
+from sqlalchemy import Connection, delete, insert, select
 
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.tables import sessions
@@ -21,18 +21,12 @@ class SessionStore(Repository):
     def begin(self, connection: Connection, digest: str, name: str, token_mac: str, lifetime: timedelta) -> None:
         """Create a session for the user, and delete expired and excess sessions."""
         now = self._context.now(connection)
-        in_namespace = sessions.c.namespace == self._context.namespace
-        newest = (
-            select(sessions.c.digest).where(in_namespace, sessions.c.name == name).order_by(sessions.c.ends_at.desc())
-        )
-        excess = connection.execute(newest).scalars().all()[MAX_SESSIONS - 1 :]
-        stale = select(sessions.c.digest).where(
-            in_namespace, or_(sessions.c.ends_at <= now, sessions.c.digest.in_(excess))
-        )
-        digests = connection.execute(stale).scalars().all()
-        if digests:
-            # Delete by primary key, because MySQL would otherwise lock all rows.
-            connection.execute(delete(sessions).where(sessions.c.digest.in_(digests)))
+        digests = select(sessions.c.digest).where(sessions.c.namespace == self._context.namespace)
+        newest = connection.scalars(digests.where(sessions.c.name == name).order_by(sessions.c.ends_at.desc())).all()
+        expired = connection.scalars(digests.where(sessions.c.ends_at <= now)).all()
+        # Delete by primary key, because MySQL would otherwise lock all rows.
+        if stale := {*expired, *newest[MAX_SESSIONS - 1 :]}:
+            connection.execute(delete(sessions).where(sessions.c.digest.in_(stale)))
         row = {"digest": digest, "name": name, "token_mac": token_mac, "ends_at": now + lifetime}
         connection.execute(insert(sessions).values(namespace=self._context.namespace, **row))
 

@@ -48,7 +48,7 @@ from actorjobs._store.schema.tables import (
     steps,
     waits,
 )
-from actorjobs._store.sql.rows import Row, sanitize_row
+from actorjobs._store.sql.rows import Row, follow_links, sanitize_row
 from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 500
@@ -377,27 +377,20 @@ class Lineage:
         visited: set[str] = set()
         while child["parent"] and child["id"] not in visited and (parent := self._runs.get(child["parent"])):
             visited.add(child["id"])
-            for run in self._follow(parent, "replayed_as").values():
+            for run in follow_links(self._runs, parent, "replayed_as").values():
                 origin = self._find_origin(run["id"], child)
                 if origin is not None and origin.role in RESPONSE_ROLES:
                     return None
-                if _may_have_undone(self._journals[run["id"]].values(), origin, self._follow(child, "replay_of")):
+                child_ids = follow_links(self._runs, child, "replay_of")
+                if _may_have_undone(self._journals[run["id"]].values(), origin, child_ids):
                     return str(run["id"])
             child = parent
         return None
 
-    def _follow(self, run: Row | None, link: str) -> dict[str, Row]:
-        """Return a run and the runs that its `link` column leads to, by ID."""
-        found: dict[str, Row] = {}
-        while run is not None and run["id"] not in found:
-            found[run["id"]] = run
-            run = run[link] and self._runs.get(run[link])
-        return found
-
     def _find_origin(self, parent_id: str, child: Row) -> Entry | None:
         """Return the entry that dispatched a child, if it is known."""
         journal = self._journals[parent_id]
-        for run in self._follow(child, "replay_of").values():
+        for run in follow_links(self._runs, child, "replay_of").values():
             digest = (run["idempotency_key"] or "").partition(":")[2].partition(":")[0]
             dispatches = (entry for entry in journal.values() if entry.kind == StepKind.DISPATCH)
             naming = (entry for entry in dispatches if run["id"] in (entry.result or ""))

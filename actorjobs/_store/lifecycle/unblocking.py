@@ -77,13 +77,8 @@ SELECT * FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TAB
 UNION ALL
 SELECT * FROM (SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}' LIMIT {SMALL_TABLE_ROWS}) found
 """)
-_BLOCKED = (
-    select(dependencies.c.dependent_id)
-    .join(runs, runs.c.id == dependencies.c.dependent_id)
-    .where(*IS_BLOCKED)
-    .distinct()
-)
-
+_OF_BLOCKED = select(dependencies).join(runs, runs.c.id == dependencies.c.dependent_id).where(*IS_BLOCKED)
+_BLOCKED = _OF_BLOCKED.with_only_columns(dependencies.c.dependent_id).distinct()
 _BLOCKED_BY = _BLOCKED.where(among(dependencies.c.depends_on_id))
 _RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
     runs, runs.c.id == dependencies.c.depends_on_id
@@ -228,10 +223,8 @@ class DependencyStore(Repository):
     @reads
     def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
         """Return the dependencies in which a dead-lettered run blocks another run."""
-        is_dead = (
-            upstream_runs.c.namespace == self._context.namespace,
-            upstream_runs.c.state == RunState.DEAD_LETTERED.value,
-        )
+        in_namespace = upstream_runs.c.namespace == self._context.namespace
+        is_dead = in_namespace, upstream_runs.c.state == RunState.DEAD_LETTERED.value
         is_still_blocked = dependencies.c.dependent_id.in_(select(runs.c.id).where(*IS_BLOCKED))
         return _fetch_dependencies(connection, _DEPENDENCIES.where(*is_dead, is_still_blocked).limit(limit))
 
@@ -351,11 +344,7 @@ def _start(
     if not run_ids:
         return ()
     # A unique run is no longer blocked, and a duplicate may already have replaced its payload.
-    sources = (
-        select(dependencies)
-        .join(runs, runs.c.id == dependencies.c.dependent_id)
-        .where(dependencies.c.input_fields.is_not(None), *IS_BLOCKED)
-    )
+    sources = _OF_BLOCKED.where(dependencies.c.input_fields.is_not(None))
     rows = fetch_among(connection, sources, dependencies.c.dependent_id, payloads.keys() & run_ids)
     inputs = {row["dependent_id"]: row["depends_on_id"] for row in rows}
     update_runs(connection, {run_id: {"payload": payloads[run_id], "input_from": inputs[run_id]} for run_id in inputs})
@@ -413,19 +402,11 @@ def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict
 
     Each run's ID maps to the reason why the run fails.
     """
-    query = (
-        select(dependencies.c.dependent_id, dependencies.c.depends_on_id)
-        .join(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-        .where(
-            dependencies.c.dependent_id.in_(run_ids),
-            dependencies.c.input_fields.is_not(None),
-            upstream_runs.c.reason == RESULT_REJECTED,
-        )
-    )
+    query = _RUN_DEPENDENCIES.where(dependencies.c.input_fields.is_not(None), runs.c.reason == RESULT_REJECTED)
     return {
-        row.dependent_id: f"the required result of run {row.depends_on_id} could not be stored. "
+        row["dependent_id"]: f"the required result of run {row['depends_on_id']} could not be stored. "
         "Fix the error recorded on that run, then dispatch the chain again"
-        for row in (connection.execute(query) if run_ids else ())
+        for row in fetch_among(connection, query, dependencies.c.dependent_id, run_ids)
     }
 
 

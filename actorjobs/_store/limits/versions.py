@@ -28,15 +28,12 @@ class LimitVersions:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        self._select_active = statement(
-            context.dialect.syntax,
-            "SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND metadata IS NOT NULL "
-            "ORDER BY started_at, id",
-        )
-        in_ids = context.dialect.syntax.in_list.format(column="id", name="keys")
-        self._select_metadata = statement(
-            context.dialect.syntax, f"SELECT id, metadata FROM actorjobs_workers WHERE namespace = :ns AND {in_ids}"
-        )
+        syntax = context.dialect.syntax
+        workers = "FROM actorjobs_workers WHERE namespace = :ns"
+        is_active = "died_at IS NULL AND metadata IS NOT NULL"
+        self._select_active = statement(syntax, f"SELECT id {workers} AND {is_active} ORDER BY started_at, id")
+        in_ids = syntax.in_list.format(column="id", name="keys")
+        self._select_metadata = statement(syntax, f"SELECT id, metadata {workers} AND {in_ids}")
         self._workers: dict[str, WorkerMetadata] = {}
         """A cache of metadata by worker ID.
 

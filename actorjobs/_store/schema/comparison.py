@@ -59,13 +59,9 @@ def find_incompatibilities(catalog: Catalog) -> list[str]:
         for name, expected in metadata.tables.items()
         for difference in _compare_table(expected, catalog.tables.get(name, {}), catalog.dialect)
     ]
-    return differences or _find_missing_indexes(catalog.indexes)
-
-
-def _find_missing_indexes(present: set[str]) -> list[str]:
-    """Report missing unique indexes, without which duplicates are silently accepted."""
+    # Without a unique index, duplicates are silently accepted.
     required = {str(index.name) for table in metadata.tables.values() for index in table.indexes if index.unique}
-    return [f"unique index {name} is missing" for name in sorted(required - present)]
+    return differences or [f"unique index {name} is missing" for name in sorted(required - catalog.indexes)]
 
 
 def list_indexes(connection: Connection) -> set[str]:

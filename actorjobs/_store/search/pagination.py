@@ -114,12 +114,7 @@ class Scan:
     async def ids(self, *, limit: int, cursor: str | None) -> tuple[list[str], str | None]:
         """Return the IDs that follow the cursor, and the next cursor."""
         results: list[str] = []
-
-        def read(connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[str]:
-            query = select(runs.c.id).where(*conditions, self._matches).order_by(self._order).limit(remaining)
-            return connection.scalars(query).all()
-
-        last = await self._search(read, lambda: limit + 1 - len(results), results.extend, cursor, None)
+        last = await self._search(self._load_ids, lambda: limit + 1 - len(results), results.extend, cursor, None)
         return results[:limit], results[limit - 1] if len(results) > limit else last
 
     async def counts(self, *, limit: int, seconds: float | None = None) -> RunCounts:
@@ -139,8 +134,7 @@ class Scan:
         def read(connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[str]:
             # The subquery is an index-only scan.
             ids = select(runs.c.id).where(*conditions, id_ends_with(runs.c.id, suffix))
-            query = select(runs.c.id).where(self._matches, runs.c.id.in_(ids)).order_by(self._order).limit(remaining)
-            return connection.execute(query).scalars().all()
+            return self._load_ids(connection, remaining, runs.c.id.in_(ids))
 
         last = await self._search(read, lambda: limit - len(results), results.extend, None, seconds)
         return results, last is None and len(results) < limit
@@ -343,6 +337,10 @@ class Scan:
             return results
 
         return await self._context.requests.read(work)
+
+    def _load_ids(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[str]:
+        query = select(runs.c.id).where(*conditions, self._matches).order_by(self._order).limit(remaining)
+        return connection.scalars(query).all()
 
     def _load(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[Run]:
         query = self._runs.where(*conditions, self._matches).order_by(self._order).limit(remaining)

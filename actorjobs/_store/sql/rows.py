@@ -387,6 +387,15 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str 
     )
 
 
+def follow_links(rows: Mapping[str, Row], run: Row | None, link: str) -> dict[str, Row]:
+    """Return a run and the runs in `rows` that its `link` column leads to, by ID."""
+    found: dict[str, Row] = {}
+    while run is not None and run["id"] not in found:
+        found[run["id"]] = run
+        run = rows.get(run[link])
+    return found
+
+
 def from_json(text: str | None) -> Any:
     return None if text is None else decode(text)
 

@@ -6,7 +6,7 @@ means the same as one from an earlier attempt takes over that dispatch's keys.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -19,7 +19,7 @@ from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, row_to_run
+from actorjobs._store.sql.rows import RUN_COLUMNS, Row, follow_links, row_to_run
 from actorjobs._store.versions.keys import Lookup, fetch_in_ranges, incomparable_error
 from actorjobs.errors import PayloadInvalid, RunStateConflict
 
@@ -129,7 +129,7 @@ class StepKeys:
             children = self._cache.get(cache_key) or loaded.get(cache_key)
             if children is None:
                 children = loaded[cache_key] = _Children(self._context.jobs.definitions.get(envelope.job))
-                for owner in _iter_replayed(parents, parent):
+                for owner in follow_links(parents, parent, "replay_of"):
                     prefix = f"{GENERATED_KEY}{owner}:{step}:"
                     missing.append((children, owner, (envelope, prefix, f"{prefix}~")))
             found[index] = children
@@ -152,12 +152,3 @@ class StepKeys:
             parents |= rows
             run_ids = {row["replay_of"] for row in rows.values() if row["replay_of"]}.difference(parents)
         return parents
-
-
-def _iter_replayed(parents: Mapping[str, Row], run: Row | None) -> Iterator[str]:
-    """Yield the ID of a run, of the run that it replays, and so on."""
-    seen: set[str] = set()
-    while run is not None and run["id"] not in seen:
-        seen.add(run["id"])
-        yield run["id"]
-        run = parents.get(run["replay_of"])

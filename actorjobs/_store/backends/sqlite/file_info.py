@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 
 from sqlalchemy import Connection, text
@@ -21,11 +22,7 @@ NETWORK_FILE_SYSTEMS = frozenset(
 async def read_file_info(database: Database) -> FileInfo | None:
     """Inspect the database file, or return `None` for an in-memory database."""
     name = database_path(database.url)
-    return (
-        None
-        if name is None
-        else await database.read(lambda connection: _inspect_file(connection, Path(name).absolute()))
-    )
+    return None if name is None else await database.read(partial(_inspect_file, path=Path(name).absolute()))
 
 
 def _inspect_file(connection: Connection, path: Path) -> FileInfo:
