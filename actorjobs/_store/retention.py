@@ -15,18 +15,7 @@ from functools import cache, partial
 from itertools import compress
 from typing import Any, TypeAlias
 
-from sqlalchemy import (
-    Column,
-    ColumnElement,
-    Connection,
-    Select,
-    exists,
-    func,
-    or_,
-    select,
-    text,
-    union_all,
-)
+from sqlalchemy import Column, ColumnElement, Connection, Select, exists, func, or_, select, text, union_all
 
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchState, RunState
@@ -50,11 +39,7 @@ from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import PurgeResult
 from actorjobs._store.schema import tables
-from actorjobs._store.schema.bulk import (
-    delete_among,
-    delete_rows,
-    update_all,
-)
+from actorjobs._store.schema.bulk import delete_among, delete_rows, update_all
 from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import (
     RUNNING_SQL,

@@ -30,12 +30,7 @@ from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import DueSchedules, ScheduleInfo, TickResult
 from actorjobs._store.schema.bulk import lock_rows, update_rows
 from actorjobs._store.schema.tables import runs, schedules
-from actorjobs._store.sql.rows import (
-    Row,
-    parse_envelope,
-    row_to_summary,
-    sanitize_row,
-)
+from actorjobs._store.sql.rows import Row, parse_envelope, row_to_summary, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule

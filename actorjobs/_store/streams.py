@@ -17,11 +17,7 @@ from actorjobs._model.streams import Offset, Record, Segment, Stream, StreamEntr
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, reads, writes
 from actorjobs._store.run_locks import is_owned, lock_runs
-from actorjobs._store.schema.bulk import (
-    insert_rows,
-    update_all,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import insert_rows, update_all, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs, streams
 from actorjobs._store.sql.database import RowLocked

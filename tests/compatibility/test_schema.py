@@ -12,7 +12,7 @@ from alembic.script import ScriptDirectory
 
 from actorjobs._store.schema import tables
 from actorjobs._store.sql.migrate import MIGRATIONS, REVISIONS, upgrade
-from tests.compatibility.schemas import build_schema, create_declared
+from tests.compatibility.schemas import MYSQL_COLUMNS, build_schema, create_declared
 from tests.conftest import DATABASES, require_server_url
 
 DRIFT = {
@@ -32,7 +32,7 @@ DRIFT = {
     "actorjobs_waits_state": ('"actorjobs_waits_state", "state"', '"actorjobs_waits_state", "state", unique=True'),
     "actorjobs_runs_parent": (
         'where="parent IS NOT NULL"',
-        'where="parent IS NULL", fallback=("parent", "state")',
+        'where="parent IS NULL"',
     ),
 }
 """Edits to `tables.py`, by the object that each one affects."""
@@ -51,7 +51,8 @@ async def test_migrations_create_the_declared_tables(schema_server: str) -> None
     assert migrated == declared, "A change to tables.py needs a new migration. See docs/dev/compatibility.md."
 
 
-async def test_changes_without_a_migration_are_detected(schema_server: str) -> None:
+async def test_changes_without_a_migration_are_detected(schema_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(MYSQL_COLUMNS, "actorjobs_runs_parent", ("parent", "state"))
     source = inspect.getsource(tables)
     for old, new in DRIFT.values():
         assert source.count(old) == 1

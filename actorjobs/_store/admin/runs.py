@@ -43,11 +43,7 @@ from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
-from actorjobs._store.schema.bulk import (
-    MAX_LIST_SIZE,
-    fetch_among,
-    lock_rows,
-)
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, fetch_among, lock_rows
 from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,

@@ -64,14 +64,7 @@ from actorjobs._store.dependencies.graph import (
 )
 from actorjobs._store.limits.positions import POSITION, is_holding
 from actorjobs._store.reports import BatchFlow
-from actorjobs._store.schema.bulk import (
-    Change,
-    delete_among,
-    fetch_among,
-    lock_rows,
-    update_all,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import Change, delete_among, fetch_among, lock_rows, update_all, update_rows
 from actorjobs._store.schema.columns import UtcDateTime, among, force_index, id_text, is_found, unindexed
 from actorjobs._store.schema.tables import IS_UNFINISHED_BATCH, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row, envelopes_to_rows

@@ -23,12 +23,7 @@ from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, wake_unless_lost
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    insert_rows,
-    update_by_id,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked

@@ -41,14 +41,7 @@ from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import is_owned, lock_runs
-from actorjobs._store.schema.bulk import (
-    MAX_LIST_SIZE,
-    delete_rows,
-    fetch_among,
-    update_all,
-    update_rows,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_all, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,

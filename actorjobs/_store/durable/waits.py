@@ -26,12 +26,7 @@ from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
-from actorjobs._store.schema.bulk import (
-    delete_rows,
-    fetch_among,
-    insert_rows,
-    update_by_id,
-)
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.sql.rows import Row

@@ -20,11 +20,7 @@ from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import (
-    fetch_among,
-    update_all,
-    update_rows,
-)
+from actorjobs._store.schema.bulk import fetch_among, update_all, update_rows
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row

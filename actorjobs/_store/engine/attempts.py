@@ -18,14 +18,7 @@ from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import (
-    RUNNING_SQL,
-    as_indexed,
-    attempts,
-    attempts_without_logs,
-    runs,
-    workers,
-)
+from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, attempts_without_logs, runs, workers
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions

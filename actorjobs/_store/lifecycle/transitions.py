@@ -12,13 +12,7 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import RESPONSE_ROLES
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition
-from actorjobs._store.context import (
-    StoreContext,
-    build_events,
-    finished_digest,
-    record_events,
-    sanitize_text,
-)
+from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events, sanitize_text
 from actorjobs._store.dependencies.batches import reopen_batches
 from actorjobs._store.dependencies.graph import find_journaled, has_role
 from actorjobs._store.dependencies.successors import (
@@ -38,10 +32,7 @@ from actorjobs._store.lifecycle.uniqueness import (
     supersede_older,
 )
 from actorjobs._store.limits.positions import is_holder, pin
-from actorjobs._store.schema.bulk import (
-    update_all,
-    update_runs,
-)
+from actorjobs._store.schema.bulk import update_all, update_runs
 from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at

@@ -76,7 +76,7 @@ class UpcastKeys:
         for row in connection.execute(query):
             if self._context.partitions.needs_upcast(row.job, row.queue, row.version):
                 new_key = compute_partition_key(self._context, tuple[Any, ...](row)[1:], keep_overrides=False)
-                if held[row.partition_key].difference(parse_limit_keys(new_key)):
+                if held[row.partition_key] - set(parse_limit_keys(new_key)):
                     escaping.add(row.id)
         return escaping
 

@@ -250,8 +250,8 @@ class QueueStore(Repository):
 
         def build_info(name: str) -> QueueInfo:
             total, ready, age = waiting[name]
-            numbers = {"waiting": total, "ready": ready, "oldest_age": age, "running": running[name][0]}
-            return replace(_row_to_queue(declared.get(name, {"name": name})), **numbers)
+            settings = _row_to_queue(declared.get(name, {"name": name}))
+            return replace(settings, waiting=total, ready=ready, oldest_age=age, running=running[name][0])
 
         return [build_info(name) for name in sorted({*declared, *waiting, *running})]
 

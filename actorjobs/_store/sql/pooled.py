@@ -21,13 +21,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from actorjobs._compat.databases import get_transport
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
-from actorjobs._store.sql.database import (
-    Database,
-    LockTimeout,
-    permission_denied,
-    unavailable_error,
-    value_rejected,
-)
+from actorjobs._store.sql.database import Database, LockTimeout, permission_denied, unavailable_error, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._support import platform
 from actorjobs.errors import ActorJobsError, InvalidOption

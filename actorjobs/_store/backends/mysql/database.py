@@ -26,11 +26,7 @@ from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
 from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
-from actorjobs._store.backends.url_options import (
-    check_no_other_options,
-    pop_connect_timeout,
-    read_options,
-)
+from actorjobs._store.backends.url_options import check_no_other_options, pop_connect_timeout, read_options
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import TransactionHint
 from actorjobs._store.sql.pooled import (

@@ -54,13 +54,7 @@ from actorjobs._store.sql.database import (
     fetch_many,
     in_background,
 )
-from actorjobs._store.sql.pooled import (
-    IDLE_TRANSACTION_SECONDS,
-    LISTENER_KEY,
-    Connected,
-    PooledDatabase,
-    pool_options,
-)
+from actorjobs._store.sql.pooled import IDLE_TRANSACTION_SECONDS, LISTENER_KEY, Connected, PooledDatabase, pool_options
 from actorjobs._tasks import start_task, wait_for_event
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation

@@ -22,10 +22,11 @@ NETWORK_FILE_SYSTEMS = frozenset(
 async def read_file_info(database: Database) -> FileInfo | None:
     """Inspect the database file, or return `None` for an in-memory database."""
     name = database_path(database.url)
-    return None if name is None else await database.read(partial(_inspect_file, path=Path(name).absolute()))
+    return None if name is None else await database.read(partial(_inspect_file, name=name))
 
 
-def _inspect_file(connection: Connection, path: Path) -> FileInfo:
+def _inspect_file(connection: Connection, name: str) -> FileInfo:
+    path = Path(name).absolute()
     kind = file_system(path.parent)
     return FileInfo(
         path=str(path),
