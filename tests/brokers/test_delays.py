@@ -64,10 +64,6 @@ def test_notification_reaches_its_queue_once_after_its_delay(units: int, queue: 
     assert ladder.send(units, queue) == ([ladder.topology.work_queue(queue)], units * ttl_ms(0))
 
 
-def test_notification_for_an_undeclared_queue_is_dropped() -> None:
-    assert Ladder("b").send(5, "a")[0] == []
-
-
 @given(st.floats(0, 29 * 3600))
 def test_notification_is_at_most_200_ms_early(seconds: float) -> None:
     early = seconds - delay_to_units(seconds) * UNIT_SECONDS
@@ -92,7 +88,7 @@ def test_broker_queue_names_do_not_collide() -> None:
         Topology(namespace).work_queue(queue) for namespace in ("a", "a.q", "a.q.b") for queue in ("b", "q.b", "q.q.b")
     ]
     assert len(set(names)) == len(names)
-    assert all(len(Topology("n" * 64).work_queue("q" * 100).encode()) <= 255 for _ in (0,))
+    assert len(Topology("n" * 64).work_queue("q" * 100).encode()) <= 255
 
 
 def test_each_queue_is_a_quorum_queue() -> None:

@@ -49,10 +49,6 @@ async def connection_error(url: str) -> str:
     return str(caught.value)
 
 
-async def test_server_signed_by_the_configured_authority_is_trusted(node: Node, authority: Authority) -> None:
-    assert "." in await fetch_version(node.tls_url(cafile=str(authority.file)))
-
-
 async def test_jobs_are_performed_over_tls(node: Node, authority: Authority, sqlite_url: str) -> None:
     options: dict[str, Any] = {"store": sqlite_url, "namespace": f"tls-{uuid4().hex[:8]}", "jobs": [quick]}
     async with aj.Runtime(broker=node.tls_url(cafile=str(authority.file)), **options) as worker:

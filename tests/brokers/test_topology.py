@@ -9,17 +9,11 @@ from uuid import uuid4
 import pytest
 from aiormq import Channel
 
-from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, describe_resource, parse_broker_url
+from actorjobs._brokers.rabbitmq import Declarer, Topology, describe_resource
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, call_driver
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.topologies import forget
-
-
-@pytest.fixture
-async def connection(rabbitmq_server: str) -> AsyncIterator[Connection]:
-    async with connect_first(parse_broker_url(rabbitmq_server), name="test:topology") as connection:
-        yield connection
 
 
 @pytest.fixture

@@ -266,24 +266,14 @@ def test_all_and_limit_options_select_runs(cli: Cli) -> None:
 
 
 @pytest.mark.slow
-def test_all_option_prompts_for_confirmation(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("selection", ["--all", "--queue=emails"])
+def test_bulk_action_prompts_on_a_terminal(cli: Cli, monkeypatch: pytest.MonkeyPatch, selection: str) -> None:
     for _ in range(3):
         dispatch_mail(cli)
-    monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
-    assert "Cancel 3 runs? [y/N]" in cli("runs", "cancel", "--all")[2]
-    monkeypatch.setattr("sys.stdin", FakeTerminal("y\n"))
-    assert "Cancel 2 runs? [y/N]" in cli("runs", "cancel", "--all", "--limit", "2")[2]
-    assert cli.json("runs", "count")["queued"] == 1
-
-
-@pytest.mark.slow
-def test_bulk_action_prompts_on_a_terminal(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    dispatch_mail(cli)
-    for reply, remaining in (("n", 1), ("y", 0)):
-        terminal = FakeTerminal(reply + "\n")
-        monkeypatch.setattr("sys.stdin", terminal)
-        status, _, errors = cli("runs", "cancel", "--queue", "emails")
-        assert (status, "Cancel 1 run? [y/N]" in errors) == (0, True)
+    for options, runs, reply, remaining in (((), "3 runs", "n", 3), (("--limit=1",), "1 run", "y", 2)):
+        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{reply}\n"))
+        status, _, errors = cli("runs", "cancel", selection, *options)
+        assert (status, f"Cancel {runs}? [y/N]" in errors) == (0, True)
         assert cli.json("runs", "count")["queued"] == remaining
 
 

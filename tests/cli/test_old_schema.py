@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine
 
-from actorjobs._store.sql.migrate import current_version, upgrade
+from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from tests.cli.conftest import Cli
 
 
@@ -25,7 +25,8 @@ def read_version(url: str) -> str | None:
         return current_version(connection)
 
 
-@pytest.mark.parametrize("version", [None])  # Add every migration but the last once there are several.
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("version", [None, *REVISIONS[:-1]])
 def test_diagnostic_commands_do_not_migrate(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str | None
 ) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import io
 import json
 
 import pytest
 
 from tests.cli.conftest import Cli, Shell
 from tests.cli.test_cli import wait_for
+from tests.cli.test_diagnostics import FakeTerminal
 
 SECRET_JOB = """
 @aj.job("auth:issue", retry=aj.Retry(attempts=1), aliases=["auth:old"], timeout=90)
@@ -160,11 +160,7 @@ def test_errors_while_loading_are_json(shell: Shell, cli: Cli, code: str, kind: 
 
 @pytest.mark.slow
 def test_unanswered_prompt_is_a_json_error(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    class ClosedTerminal(io.StringIO):
-        def isatty(self) -> bool:
-            return True
-
     cli.json("dispatch", "test:sleep", '{"seconds": 0}')
-    monkeypatch.setattr("sys.stdin", ClosedTerminal())
+    monkeypatch.setattr("sys.stdin", FakeTerminal())
     status, _, errors = cli("queues", "purge", "slow", "--json")
     assert (status, json.loads(errors.splitlines()[-1])["error"]["type"]) == (1, "Aborted")

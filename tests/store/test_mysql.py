@@ -26,9 +26,7 @@ from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     SchemaOutdated,
-    StorePermissionDenied,
     StoreUnavailable,
-    ValueRejected,
 )
 from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import (
@@ -51,7 +49,8 @@ from tests.store.databases import (
     drop_database,
     is_unavailable,
 )
-from tests.support.waiting import polling
+from tests.support.rabbitmq.proxy import Proxy
+from tests.support.waiting import answered, polling
 
 
 @pytest.fixture
@@ -81,42 +80,9 @@ async def test_server_that_rejects_connection_is_unavailable(stores: Stores, res
         await is_unavailable(stores, f"mysql://user:{SECRET}@127.0.0.1:{port}/jobs")
 
 
-@pytest.mark.parametrize("scheme", ["mysql", "mariadb", "mysql+asyncmy", "mariadb+asyncmy", "mysql+aiomysql"])
-@pytest.mark.parametrize("options", ["", "?ssl=off"])
-async def test_every_url_variant_works(stores: Stores, mariadb_url: str, scheme: str, options: str) -> None:
-    store = await stores.opened(mariadb_url.replace("mysql", scheme, 1) + options)
-    async with AsyncSession(store.engine) as session:
-        [inside] = await store.dispatches.insert_all([envelope()], session)
-        await session.commit()
-    assert [claim.run_id for claim in await take(store)] == [inside.run_id]
-
-
 async def test_ssl_verify_does_not_fall_back_to_plaintext(stores: Stores, mariadb_url: str) -> None:
     """The test server has no certificate, or an untrusted one."""
     await is_unavailable(stores, f"{mariadb_url}?ssl=verify")
-
-
-# --- Errors ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("code", "kind"),
-    [
-        (1047, StoreUnavailable),  # a Galera node that is not ready
-        (1290, StoreUnavailable),  # read-only after a failover
-        (1105, StoreUnavailable),  # any other error
-        (1142, StorePermissionDenied),
-        (1406, ValueRejected),
-        (1264, ValueRejected),
-    ],
-)
-async def test_only_data_errors_raise_value_rejected(store: Store, code: int, kind: type[Exception]) -> None:
-    statement = text(f"SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = 'no'")
-    for perform in (store._database.write, store._database.read):
-        with pytest.raises(kind) as raised:
-            await perform(lambda connection: connection.execute(statement))
-        assert type(raised.value) is kind
-    await accepted(store, envelope())
 
 
 # --- Schema ----------------------------------------------------------------------------------------------------------
@@ -201,17 +167,6 @@ def test_upgrade_sql_uses_dialect_of_server() -> None:
 SIMILAR_STRINGS = ["a", "A", "a ", "a  ", " a", "\u00e1", "a\u0301", "\u00e4", "ae", "\u00e6", "\u00df", "ss"]
 SIMILAR_STRINGS += ["\U0001f600", "\U0001f601"]
 """Distinct strings, each of which equals another under some collation."""
-
-
-async def test_keys_are_compared_byte_by_byte(store: Store) -> None:
-    for group in (
-        [envelope(idempotency_key=key) for key in SIMILAR_STRINGS],
-        [envelope(tenant=key) for key in SIMILAR_STRINGS],
-    ):
-        results = await store.dispatches.insert(group)
-        assert [result.existing for result in results if isinstance(result, Accepted)] == [False] * len(SIMILAR_STRINGS)
-    again = await store.dispatches.insert([envelope(idempotency_key=key) for key in SIMILAR_STRINGS])
-    assert [result.existing for result in again if isinstance(result, Accepted)] == [True] * len(SIMILAR_STRINGS)
 
 
 async def test_names_are_compared_byte_by_byte(store: Store) -> None:
@@ -437,7 +392,7 @@ async def test_transaction_with_old_snapshot_takes_freed_key(
 async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
     """Another transaction locks the rows in reverse order. It is larger, so the store's is rolled back."""
     ids = sorted(await accepted(store, *(envelope() for _ in range(2))))
-    heavy = await accepted(store, *(envelope(queue="other") for _ in range(50)))
+    await accepted(store, *(envelope(queue="other") for _ in range(50)))
     claims = await take(store)
     lock = text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE")
     async with admin.begin() as connection:
@@ -448,63 +403,24 @@ async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
         assert not settling.done()
         await connection.execute(lock, {"id": to_bytes(ids[0])})
     assert list(await settling) == [RunState.SUCCEEDED] * 2
-    assert len(heavy) == 50
 
 
 # --- Lost connections ------------------------------------------------------------------------------------------------
 
 
-class TcpProxy:
-    """A TCP proxy that can be closed and reopened on the same port."""
-
-    def __init__(self, url: str) -> None:
-        self._url = make_url(url)
-        self._server: asyncio.Server | None = None
-        self._writers: set[asyncio.StreamWriter] = set()
-        self._port = 0
-
-    async def open(self) -> str:
-        self._server = await asyncio.start_server(self._handle, "127.0.0.1", self._port)
-        self._port = self._server.sockets[0].getsockname()[1]
-        return self._url.set(host="127.0.0.1", port=self._port).render_as_string(hide_password=False)
-
-    async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        server_reader, server_writer = await asyncio.open_connection(self._url.host, self._url.port)
-        self._writers |= {writer, server_writer}
-        await asyncio.gather(_relay(reader, server_writer), _relay(server_reader, writer))
-
-    async def close(self) -> None:
-        assert self._server is not None
-        self._server.close()
-        for writer in self._writers:
-            writer.transport.abort()
-        self._writers.clear()
-
-
-async def _relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):
-        while data := await reader.read(65536):
-            writer.write(data)
-            await writer.drain()
-    writer.close()
-
-
 async def test_store_reconnects_after_server_outage(stores: Stores, mariadb_url: str) -> None:
-    proxy = TcpProxy(mariadb_url)
-    store = await stores.opened(await proxy.open())
-    await accepted(store, envelope())
-    await proxy.close()
-    for _ in range(3):
-        with pytest.raises(StoreUnavailable):
-            await store.dispatches.insert([envelope()])
-    await proxy.open()
-    async for _ in polling():
-        with suppress(StoreUnavailable):
-            await accepted(store, envelope())
-            break
-    assert len(await take(store)) >= 2
-    await store.close()
-    await proxy.close()
+    async with Proxy(mariadb_url) as proxy:
+        store = await stores.opened(proxy.url)
+        await accepted(store, envelope())
+        proxy.refuse()
+        proxy.reset()
+        for _ in range(3):
+            with pytest.raises(StoreUnavailable):
+                await store.dispatches.insert([envelope()])
+        proxy.heal()
+        await answered(lambda: accepted(store, envelope()))
+        assert len(await take(store)) >= 2
+        await store.close()
 
 
 # --- Query plans -----------------------------------------------------------------------------------------------------

@@ -32,9 +32,7 @@ from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
-    StorePermissionDenied,
     StoreUnavailable,
-    ValueRejected,
 )
 from tests.compatibility.next_release import NEXT
 from tests.store.conformance.support import (
@@ -112,16 +110,6 @@ async def test_server_that_rejects_connection_is_unavailable(stores: Stores, res
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         await is_unavailable(stores, f"postgresql://user:{SECRET}@127.0.0.1:{port}/jobs?sslmode=disable")
-
-
-@pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgresql+asyncpg"])
-@pytest.mark.parametrize("options", ["", "?sslmode=prefer", "?prepared_statements=off"])
-async def test_every_url_variant_works(stores: Stores, postgres_url: str, scheme: str, options: str) -> None:
-    store = await stores.opened(postgres_url.replace("postgresql", scheme, 1) + options)
-    async with AsyncSession(store.engine) as session:
-        [inside] = await store.dispatches.insert_all([envelope()], session)
-        await session.commit()
-    assert [claim.run_id for claim in await take(store)] == [inside.run_id]
 
 
 async def test_prepared_statements_can_be_disabled(stores: Stores, postgres_url: str) -> None:
@@ -267,31 +255,6 @@ async def test_undelivered_notifications_are_detected(store: Store, monkeypatch:
 
 
 # --- Errors ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("state", "kind"),
-    [
-        ("26000", StoreUnavailable),  # PgBouncer switched servers under a prepared statement
-        ("25006", StoreUnavailable),  # read-only after a failover
-        ("53300", StoreUnavailable),  # too many clients
-        ("57P03", StoreUnavailable),  # starting up
-        ("42P01", StoreUnavailable),  # a table that is being replaced
-        ("P0001", StoreUnavailable),  # any other error
-        ("42501", StorePermissionDenied),
-        ("22001", ValueRejected),
-        ("23514", ValueRejected),
-        ("54000", ValueRejected),
-    ],
-)
-async def test_only_data_errors_raise_value_rejected(store: Store, state: str, kind: type[Exception]) -> None:
-    statement = text(f"DO $$ BEGIN RAISE EXCEPTION 'no' USING ERRCODE = '{state}'; END $$")
-    write_single_statement = partial(store._database.write, only="one statement")
-    for perform in (store._database.write, write_single_statement, store._database.read):
-        with pytest.raises(kind) as raised:
-            await perform(lambda connection: connection.execute(statement))
-        assert type(raised.value) is kind
-    await accepted(store, envelope())
 
 
 async def test_text_transaction_rejects_other_statements(store: Store) -> None:

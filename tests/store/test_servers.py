@@ -1,4 +1,4 @@
-"""Behavior that PostgreSQL, MariaDB and MySQL share: URLs, clocks, locks and lost connections."""
+"""Behavior that PostgreSQL, MariaDB and MySQL share: URLs, errors, clocks, locks and lost connections."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import uuid
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -15,7 +17,7 @@ import pytest
 from sqlalchemy import create_engine, select, text, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import PendingRollbackError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from actorjobs._model.claims import Claim
@@ -27,8 +29,10 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
     SchemaOutdated,
+    StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
+    ValueRejected,
 )
 from tests.store.conformance.support import (
     EVERYTHING,
@@ -115,6 +119,63 @@ async def test_login_failure_does_not_reveal_password(stores: Stores, any_url: s
         url.set(database="no_such_database"),
     ):
         await is_unavailable(stores, invalid_url.render_as_string(hide_password=False))
+
+
+async def test_every_url_variant_works(stores: Stores, any_url: str) -> None:
+    if is_postgres(any_url):
+        schemes = ["postgres", "postgresql", "postgresql+asyncpg"]
+        queries = ["", "?sslmode=prefer", "?prepared_statements=off"]
+    else:
+        schemes = ["mysql", "mariadb", "mysql+asyncmy", "mariadb+asyncmy", "mysql+aiomysql"]
+        queries = ["", "?ssl=off"]
+    address = any_url.partition("://")[2]
+    for scheme, query in product(schemes, queries):
+        store = await stores.opened(f"{scheme}://{address}{query}")
+        async with AsyncSession(store.engine) as session:
+            [inside] = await store.dispatches.insert_all([envelope()], session)
+            await session.commit()
+        assert [claim.run_id for claim in await take(store)] == [inside.run_id], (scheme, query)
+        await store.close()
+
+
+# --- Errors ----------------------------------------------------------------------------------------------------------
+
+POSTGRES_ERRORS: dict[str, type[Exception]] = {
+    "26000": StoreUnavailable,  # PgBouncer switched servers under a prepared statement
+    "25006": StoreUnavailable,  # read-only after a failover
+    "53300": StoreUnavailable,  # too many clients
+    "57P03": StoreUnavailable,  # starting up
+    "42P01": StoreUnavailable,  # a table that is being replaced
+    "P0001": StoreUnavailable,  # any other error
+    "42501": StorePermissionDenied,
+    "22001": ValueRejected,
+    "23514": ValueRejected,
+    "54000": ValueRejected,
+}
+MYSQL_ERRORS: dict[str, type[Exception]] = {
+    "1047": StoreUnavailable,  # a Galera node that is not ready
+    "1290": StoreUnavailable,  # read-only after a failover
+    "1105": StoreUnavailable,  # any other error
+    "1142": StorePermissionDenied,
+    "1406": ValueRejected,
+    "1264": ValueRejected,
+}
+
+
+async def test_only_data_errors_raise_value_rejected(store: Store, any_url: str) -> None:
+    database = store._database
+    if is_postgres(any_url):
+        errors = POSTGRES_ERRORS
+        template = "DO $$ BEGIN RAISE EXCEPTION 'no' USING ERRCODE = '{}'; END $$"
+    else:
+        errors = MYSQL_ERRORS
+        template = "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {}, MESSAGE_TEXT = 'no'"
+    for code, kind in errors.items():
+        for perform in (database.write, partial(database.write, only="one statement"), database.read):
+            with pytest.raises(kind) as raised:
+                await perform(lambda connection, code=code: connection.execute(text(template.format(code))))
+            assert type(raised.value) is kind, code
+        await accepted(store, envelope())
 
 
 # --- Schema ----------------------------------------------------------------------------------------------------------

@@ -6,13 +6,13 @@ import os
 import signal
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Cli, Shell
+from tests.cli.test_cli import wait_for
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -88,16 +88,9 @@ def reloading(shell: Shell) -> Iterator[ReloadingWorker]:
         worker.close()
 
 
-def wait_until(check: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not check():
-        assert time.monotonic() < deadline, "Timed out waiting for the condition."
-        time.sleep(0.05)
-
-
 def start_sleeping(cli: Cli, seconds: float) -> str:
     run = cli.json("dispatch", "test:sleep", f'{{"seconds": {seconds}}}')
-    wait_until(lambda: cli.json("runs", "count")["running"] == 1)
+    wait_for(lambda: cli.json("runs", "count")["running"] == 1)
     return str(run["id"])
 
 
@@ -186,7 +179,7 @@ def test_second_signal_forces_a_stop(cli: Cli, reloading: ReloadingWorker) -> No
 def test_worker_does_not_outlive_its_parent(reloading: ReloadingWorker) -> None:
     child = reloading.child()
     reloading.signal(signal.SIGKILL)
-    wait_until(lambda: not is_alive(child))
+    wait_for(lambda: not is_alive(child))
 
 
 @pytest.mark.long

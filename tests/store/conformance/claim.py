@@ -104,6 +104,7 @@ class Delivering(StoreFixtures):
         assert claim.claimed_at >= run.inserted_at
         assert (run.state, run.attempt, run.claimed_by) == (RunState.RUNNING, 1, OWNER)
         assert run.claimed_at == run.attempted_at == claim.claimed_at
+        assert run.finished_at is None
         if clock.is_virtual:
             assert claim.claimed_at == clock.now()
 

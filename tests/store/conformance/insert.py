@@ -125,6 +125,7 @@ class Accepting(StoreFixtures):
 
     async def test_keys_are_compared_exactly(self, store: Store) -> None:
         keys = ["k", "K", "k ", " k", "é", "e\u0301", "🦆", "%", "_", "''", "\\", "k" * 255, "ß", "ss"]
+        keys += ["k  ", "a", "ä", "ae", "æ", "😀", "😁"]
         await accepted(store, *(envelope(idempotency_key=key, payload=key) for key in keys))
         for key in keys:
             [result] = await store.dispatches.insert([envelope(idempotency_key=key, payload=key)])

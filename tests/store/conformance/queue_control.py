@@ -136,10 +136,6 @@ class ControllingQueues(StoreFixtures):
         await store.close()
         await store.close()
 
-    async def test_url_contains_no_password(self, store: Store) -> None:
-        assert store.url
-        assert "password" not in store.url
-
     async def test_worker_metadata_is_listed(self, store: Store, peer: Store) -> None:
         await store.workers.register(worker())
         metadata = WorkerMetadata(

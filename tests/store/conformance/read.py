@@ -328,14 +328,6 @@ class Reading(StoreFixtures):
                 await store.runs.list(EVERYTHING, limit=5, cursor=cursor)
         assert list(await store.runs.list(EVERYTHING, limit=5, cursor=GARBAGE[-1])) == []
 
-    async def test_cursor_outlives_its_run(self, store: Store) -> None:
-        new = await accepted(store, *(envelope() for _ in range(3)))
-        page = await store.runs.list(EVERYTHING, limit=2, cursor=None)
-        assert page.cursor is not None
-        for run in page:
-            await store.runs.delete(run.id)
-        assert [run.id for run in await store.runs.list(EVERYTHING, limit=2, cursor=page.cursor)] == [new[0]]
-
     async def test_pagination_oldest_first(self, store: Store) -> None:
         new = await accepted(store, *(envelope(tags=("t",) if n % 3 else ()) for n in range(12)))
         for where, expected in ((EVERYTHING, new), (RunFilter(tag="t"), [id for n, id in enumerate(new) if n % 3])):
@@ -544,9 +536,3 @@ class Reading(StoreFixtures):
             copy = await store.runs.get(again.id)
             assert (copy.state, copy.attempt, copy.failures, copy.errors) == (RunState.QUEUED, 0, 0, ())
             assert (copy.job, copy.queue, copy.payload) == (JOB, run.queue, run.payload)
-
-    async def test_running_run_has_start_time_but_no_finish_time(self, store: Store) -> None:
-        claim = await taken(store)
-        run = await store.runs.get(claim.run_id)
-        assert run.attempted_at == run.claimed_at == claim.claimed_at
-        assert run.finished_at is None

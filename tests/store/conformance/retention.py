@@ -47,12 +47,10 @@ class Sweeping(StoreFixtures):
     # Expiry
 
     @pytest.mark.slow_variants
-    @pytest.mark.parametrize("state", list(RunState))
+    @pytest.mark.parametrize("state", [state for state in RunState if state is not RunState.EXPIRED])
     async def test_only_unstarted_runs_expire(
         self, store: Store, travel: Travel, clock: Clock, state: RunState
     ) -> None:
-        if state is RunState.EXPIRED:
-            return
         run = await brought_to(store, state, expires_in=3600)
         assert await expire(store, 10) == []
         await travel(3599.999_999)

@@ -22,6 +22,7 @@ from actorjobs._store.reports import RunPage, WorkerInfo
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._worker.maintenance.rescue import lost_settlement
+from actorjobs.errors import ActorJobsError
 from tests.store.conformance.support import (
     EVERYTHING,
     NASTY,
@@ -59,11 +60,11 @@ class Call:
     options: Mapping[str, Any] | None = None
 
     async def apply(self, store: Store) -> Any:
-        """Call the method and return its result or the exception that it raised."""
+        """Call the method and return its result or the `ActorJobsError` that it raised."""
         method = attrgetter(self.name)(store)
         try:
             result = await method(*self.arguments, **(self.options or {}))
-        except Exception as error:
+        except ActorJobsError as error:
             return error
         return result
 
@@ -327,8 +328,8 @@ class StoreMachine:
         ids = list(dict.fromkeys(self._pick_id() for _ in range(3)))
         return random.choice(
             [
-                call("runs.cancel", id, random.choice([None, NASTY]), random.choice([None, "ann"])),
-                call("runs.cancel", id, "stop", None),
+                call("runs.cancel_many", [id], random.choice([None, NASTY]), random.choice([None, "ann"]), single=True),
+                call("runs.cancel_many", [id], "stop", None, single=True),
                 call("runs.reopen", id, random.choice([None, "fixed"]), "ann"),
                 call("runs.reopen", id, None, None),
                 call("runs.reschedule", id, due, None),
