@@ -292,15 +292,7 @@ class Runs:
             PolicyDenied: The policy does not allow reading the run.
         """
         run = await self.get(run_id)
-
-        async def may_see(other: Run) -> bool:
-            return (only is None or only(other)) and await self._guard.may_read(other)
-
-        is_unrestricted = only is None and not self._guard.is_enabled
-        snapshot = await load_details(
-            self._store, run, await load_snapshot(self._store, [run]), None if is_unrestricted else may_see
-        )
-        return explain(run, snapshot)
+        return explain(run, await load_details(self._services, run, only))
 
     async def statuses(self, runs: Iterable[Run]) -> dict[str, str]:
         """Compute the status that `explain` would report for each run.

@@ -20,7 +20,7 @@ from actorjobs._codec.size_limits import MAX_SIZE
 from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
 from actorjobs._codec.url_credentials import REDACTED as REDACTED
 from actorjobs._model.logs import LogLine
-from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
+from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 
 UNKNOWN: Final = "Redacted because this job's secret fields are unknown. Start a worker for the job, or use --app."
 MIN_SECRET_LENGTH: Final = 4
@@ -178,6 +178,10 @@ class Redactor:
         """Redact free text, such as an error message."""
         return self._redact_short_values(self._redact_content(text))
 
+    def truncate(self, text: str, length: int) -> str:
+        """Shorten a text that has yet to be redacted, without leaving part of a secret."""
+        return text if len(text) <= length else self._replace_secrets(text)[:length]
+
     def _redact_content(self, text: str) -> str:
         return _ASSIGNED.sub(rf"\1{REDACTED}", redact_urls(self._replace_secrets(text)))
 
@@ -219,6 +223,8 @@ class Redactor:
             for name, substitute in OTHER_JSON_FIELDS.items()
         }
         errors = tuple(map(self.error, run.errors))
+        if run.reason and run.state is not RunState.DEAD_LETTERED:  # The reason of a dead letter is a fixed code.
+            run = replace(run, reason=self.text(run.reason))
         if "payload" in run.omitted:
             omitted = tuple(dict.fromkeys((*run.omitted, "result", *fields)))
             return replace(run, result=None, errors=errors, omitted=omitted, **fields)
@@ -234,7 +240,8 @@ class Redactor:
 
     def entry(self, entry: HistoryEntry) -> HistoryEntry:
         """Redact a history entry."""
-        return replace(entry, detail=self._redact_value(entry.detail))
+        detail = {key: self.text(value) if isinstance(value, str) else value for key, value in entry.detail.items()}
+        return replace(entry, detail=self._redact_value(detail))
 
 
 def _map_text(error: ErrorInfo, transform: Callable[[str], str]) -> ErrorInfo:

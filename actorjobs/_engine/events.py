@@ -102,6 +102,11 @@ class Events:
                 if getattr(type(subscriber), name) is not getattr(Subscriber, name):
                     self._calls[name].append(getattr(subscriber, name))
 
+    def unsubscribe(self, subscriber: Subscriber) -> None:
+        """Stop calling a subscriber."""
+        for name, calls in self._calls.items():
+            self._calls[name] = [call for call in calls if call != getattr(subscriber, name)]
+
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool = False, is_notified: bool = False) -> None:
         """Report committed dispatches, and notify the workers of the new runs.
 

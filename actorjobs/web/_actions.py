@@ -197,8 +197,10 @@ def _restrict_states(action: str, criteria: Mapping[str, Any]) -> dict[str, Any]
     Raises:
         InvalidOption: The action applies to none of the requested states.
     """
-    requested = criteria.get("state", list(RunState))
-    states = [state for state in RunState if state in requested and state in ACTION_STATES[action]]
+    default = ACTION_STATES[action]
+    # As in `cancel_many`, dead letters that hold an `Ordered` key are dismissed only on request.
+    possible = default | {RunState.DEAD_LETTERED} if action == "cancel" else default
+    states = [state for state in RunState if state in criteria.get("state", default) and state in possible]
     if not states:
         raise InvalidOption(f"Cannot {action} runs in this state.")
     return {**criteria, "state": states}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
 from pathlib import Path
@@ -355,7 +356,9 @@ class Dashboard:
         write_rejected = request.method not in SAFE_METHODS and next_path is None
         if next_path is None:
             page_url = str(request.url) if request.method in SAFE_METHODS else request.headers.get("referer", "")
-            next_path = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(page_url)[2:]))) or f"{root}/"
+            with suppress(ValueError):  # The header may be malformed.
+                next_path = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(page_url)[2:])))
+        next_path = next_path or f"{root}/"
         state = self._get_state()
         html = state.templates.get_template("signin.html").render(
             dashboard=state,

@@ -300,3 +300,11 @@ async def test_check_pending_reports_incompatible_payloads(make_runtime: MakeRun
         ("test:odd", 1, "A validator for payload raised RuntimeError.", 1),
         ("test:wait", 3, "newer version: this code supports up to version 1", 1),
     ]
+
+
+async def test_repair_leaves_no_subscriber_behind(make_runtime: MakeRuntime) -> None:
+    async with make_runtime().client() as runtime:
+        calls = runtime._session.services.events._calls
+        before = sum(map(len, calls.values()))
+        await runtime.diagnose(repair=True)
+        assert sum(map(len, calls.values())) == before

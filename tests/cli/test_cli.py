@@ -95,6 +95,18 @@ def test_dispatch_from_file_reports_invalid_lines(shell: Shell, cli: Cli) -> Non
     assert cli.json("runs", "count")["queued"] == 2
 
 
+@pytest.mark.slow
+def test_dispatch_from_file_reports_the_runs_before_an_error(
+    shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._cli.manage.dispatch.CHUNK_SIZE", 1)
+    source = (shell.directory / "shop.py").read_text(encoding="utf-8")
+    source = source.replace('queue="emails"', 'unique=aj.Unique(on_conflict="raise")')
+    (shell.directory / "shop.py").write_text(source, encoding="utf-8")
+    (shell.directory / "emails.jsonl").write_text('{"email": "a"}\n' * 2, encoding="utf-8")
+    assert cli.json("dispatch", "mail:welcome", "--file", "emails.jsonl", status=1) == {"accepted": 1, "rejected": []}
+
+
 @pytest.mark.long
 def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
     assert cli.json("queues", "pause", "emails", "--reason", "down")[0]["is_paused"] is True

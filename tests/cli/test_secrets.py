@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import textwrap
 
 import pytest
 
+import actorjobs as aj
 from tests.cli.conftest import Cli, Shell
 
 SECRETS = {"pin": "canary-one", "card": "canary-two", "api_key": "canary-three", "number": 77665544}
@@ -67,3 +69,27 @@ def test_secrets_never_appear_in_output(
     assert [secret for secret in map(str, SECRETS.values()) if secret in text] == []
     payload = cli.json("runs", "show", ids[0])["run"]["payload"]
     assert (payload["order"] == 7) if is_known else ("secret fields are unknown" in payload)
+
+
+@pytest.mark.slow
+def test_errors_and_reasons_are_redacted_for_display(cli: Cli) -> None:
+    @aj.job("shop:connect")
+    async def connect(password: str, user: str) -> None:
+        raise aj.Fail("rejected token=canary")
+
+    async def fail_and_cancel() -> str:
+        password = "canary" * 50
+        async with aj.Runtime(jobs=[connect]) as runtime:
+            await runtime.runs.wait((await connect.dispatch(password, "ann")).id, 60)
+            handle = await connect.options(delay=60).dispatch(password, "ann")
+            return (await runtime.runs.cancel(handle.id, reason=f"leaked {password}")).id
+
+    run_id = asyncio.run(fail_and_cancel())
+    commands = [
+        ("errors", "list"),
+        ("errors", "show", cli.json("errors", "list")[0]["id"]),
+        ("runs", "tail", "--since", "1h", "--state", "canceled", "--limit", "1"),
+        ("runs", "show", run_id),
+        ("runs", "explain", run_id),
+    ]
+    assert [command for command in commands if "canary" in str(cli.json(*command))] == []

@@ -18,6 +18,7 @@ from starlette.applications import Starlette
 
 import actorjobs as aj
 from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.schedules import build_declaration
 from actorjobs._worker.recovery.lock_file import new_worker
 from actorjobs.web import Dashboard, Tokens
 from actorjobs.web import _cache as cache_module
@@ -26,6 +27,7 @@ from actorjobs.web._cache import SLOW_SECONDS
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages.jobs import success_rate
 from tests.store.conformance.support import envelope
+from tests.store.databases import write_schedule
 from tests.support.poison import dispatch_candidate, lose
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
@@ -627,3 +629,50 @@ async def test_run_page_explains_and_skips_the_delay_of_a_suspect(shop: Shop) ->
         assert text in page
     await shop.post(f"/runs/{run_id}/reschedule", at="now")
     assert (await shop.runtime.runs.get(run_id)).available_at < delayed.available_at
+
+
+@pytest.mark.slow
+async def test_bulk_cancel_dismisses_held_keys_and_skips_other_finished_runs(shop: Shop) -> None:
+    @aj.job("shop:post", queue="ledger", limits=aj.Ordered(on_dead_letter="hold"))
+    async def post() -> None:
+        raise aj.Fail("No.")
+
+    finished = [(await shop.finished_run(number)).id for number in (1, -1)]
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
+        for scope, skipped in (("selected", 2), ("all", 1)):
+            holder = await runtime.runs.wait((await post.dispatch()).id, 60)
+            response = await shop.post(
+                "/runs/bulk", action="cancel", scope=scope, q="state:dead_lettered", id=[holder.id, *finished]
+            )
+            location = response.headers["location"]
+            await wait_for_operation(shop, location)
+            operation = (await shop.browser.get(location.replace("/operations", "/api/v1/operations"))).json()
+            assert (operation["runs"], operation["skipped"]) == (1, skipped)
+            assert (await runtime.runs.get(holder.id)).state is aj.RunState.CANCELED
+
+
+@pytest.mark.slow
+async def test_overview_shows_findings_that_have_no_alert_of_their_own(shop: Shop) -> None:
+    @aj.job("shop:retired", queue="orders")
+    async def retired() -> None: ...
+
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[retired]).client() as runtime:
+        await retired.options(delay=60).dispatch()
+        await runtime.store.schedules.declare(build_declaration([aj.Schedule("late", job=retired, every=3600)]))
+        past = await runtime.store.now() - timedelta(minutes=7)
+        await write_schedule(runtime.store, "late", next_at=past, due_at=past)
+        await runtime.queues.pause("slow")
+    text = await shop.text("/")
+    assert "1 run cannot start" in text
+    assert "late is overdue by" in text
+    assert text.count("Queue slow") == text.count("Queue slow is paused") > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("header", "status"), [("origin", 403), ("referer", 401), ("host", 401)])
+async def test_malformed_url_in_a_header_is_not_a_server_error(shop: Shop, header: str, status: int) -> None:
+    del shop.browser.headers["authorization"]
+    shop.browser.headers[header] = "[" if header == "host" else "http://["
+    await shop.post("/runs/bulk", status)
+    await shop.text("/runs", 401)
+    await shop.text("/missing", 404)

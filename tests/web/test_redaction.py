@@ -16,6 +16,7 @@ from actorjobs._codec import truncate_error
 from actorjobs._codec.redaction import REDACTED, Redactor
 from actorjobs.web import Dashboard, User
 from actorjobs.web._render.redaction import restore_secrets
+from tests.web.conftest import Order, Shop, order
 
 
 class Transfer(BaseModel):
@@ -154,3 +155,33 @@ async def test_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
     assert [response.status_code for response in responses] == [422, 422]
     assert "DE0815" not in responses[0].text + responses[1].text
     assert actions == ["replay invalid", "replay invalid"]
+
+
+@pytest.mark.slow
+async def test_start_of_a_long_secret_is_not_shown(shop: Shop) -> None:
+    secret = "canary" + "x" * 1100
+    handle = await order.dispatch(Order(id=1, email=secret, pin=secret), delay=60)
+    await shop.runtime.runs.cancel(handle.id, reason=f"leaked {secret}")
+    run = f"/runs/{handle.id}"
+    paths = ["/runs", run, f"/api/v1{run}", f"/api/v1{run}/explain", f"/api/v1{run}/history"]
+    assert [path for path in paths if "canary" in await shop.text(path)] == []
+    shop.as_user("bob")
+    assert "canary" not in await shop.text(f"/api/v1{run}")
+
+
+@pytest.mark.slow
+async def test_redacted_history_keeps_its_types(shop: Shop) -> None:
+    @aj.job("shop:count", queue="counts")
+    async def count(password: str, number: int, ctx: aj.DurableContext) -> None:
+        if number == 0:
+            await ctx.continue_as_new(password, 1)
+        raise aj.Fail("No.")
+
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[count]) as runtime:
+        handle = await count.dispatch("zq7", 0)
+        await runtime.runs.wait(handle.id, 60)
+    await shop.runtime.runs.retry(handle.id, reason="wrong password zq7")
+    stored = [entry.detail for entry in await shop.runtime.runs.history(handle.id)]
+    assert any(not isinstance(value, str) for detail in stored for value in detail.values())
+    shown = [entry["detail"] for entry in json.loads(await shop.text(f"/api/v1/runs/{handle.id}/history"))]
+    assert shown == json.loads(json.dumps(stored).replace("zq7", REDACTED))

@@ -82,6 +82,11 @@ class Finding:
     advice: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class AlertFinding(Finding):
+    """A finding for which the dashboard's overview builds its own alert from live data."""
+
+
 async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: Periods) -> list[Finding]:
     """Run all checks, and report `Runtime.startup_errors` along with their findings.
 
@@ -307,7 +312,7 @@ async def _check_queues(store: Store) -> list[Finding]:
                 queue, waiting, await list_running(store, queue.name), await load_snapshot(store, waiting)
             )
         elif queue.is_paused:
-            findings.append(Finding(f"queue {queue.name}", "warning", "paused", _advise_resume(queue)))
+            findings.append(AlertFinding(f"queue {queue.name}", "warning", "paused", _advise_resume(queue)))
     return findings
 
 
@@ -330,12 +335,12 @@ def _check_queue(
     if limits:  # Waiting for a limit is expected, so it does not increase the severity.
         message += f"; {limits.total()} waiting for limits, mostly {limits.most_common(1)[0][0]}"
     if queue.is_paused:
-        return [Finding(check, "warning", f"paused; {message}", _advise_resume(queue))]
+        return [AlertFinding(check, "warning", f"paused; {message}", _advise_resume(queue))]
     workers = active_metadata(snapshot.workers, queue.name)
     if not workers:
         advice = "Start a worker for this queue with `actorjobs worker APP`."
         return [
-            Finding(
+            AlertFinding(
                 check, "error" if due else "warning", f"no active worker is consuming this queue; {message}", advice
             )
         ]
@@ -351,7 +356,7 @@ def _check_queue(
                 f"The worker's log shows where they are stuck. To cancel: actorjobs runs cancel {longest.id}"
             )
         level: Level = "error" if latency.total_seconds() > VERY_LATE_SECONDS else "warning"
-        findings.append(Finding(check, level, f"runs have been due for up to {format_duration(latency)}", advice))
+        findings.append(AlertFinding(check, level, f"runs have been due for up to {format_duration(latency)}", advice))
     obstructed: dict[tuple[str, str], list[Run]] = {}
     for run in waiting:
         if not run.is_blocked and (obstacle := next(find_claim_obstacles(run, snapshot), None)):
@@ -380,7 +385,7 @@ async def _check_dead_letters(store: Store) -> list[Finding]:
     now = await store.now()
     groups = [group for group in await store.errors.list() if group.dead_lettered and now - group.last_at <= DAY]
     return [
-        Finding(
+        AlertFinding(
             "dead letters",
             "warning",
             f"{plural(group.dead_lettered, 'dead-lettered run')} of {group.job} ({group.error.name})",
@@ -448,7 +453,9 @@ async def _check_schedules(store: Store) -> list[Finding]:
     for schedule in failing[:MAX_SHOWN]:
         advice = "The dispatch is retried every 10 seconds. Fix or pause the schedule."
         findings.append(
-            Finding("schedules", "error", f"{schedule.name} cannot dispatch its run: {schedule.last_error}", advice)
+            AlertFinding(
+                "schedules", "error", f"{schedule.name} cannot dispatch its run: {schedule.last_error}", advice
+            )
         )
     undeclared = [schedule.name for schedule in schedules if not (schedule.has_worker or schedule.is_paused)]
     if undeclared:
@@ -504,7 +511,7 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
                 "(an estimate that includes the notifications of canceled runs)"
             )
             advice = "Start a worker for this queue with `actorjobs worker APP`."
-            findings.append(Finding(f"queue {queue.name}", "warning", message, advice))
+            findings.append(AlertFinding(f"queue {queue.name}", "warning", message, advice))
     if info.rejected:
         message = f"{plural(info.rejected, 'message')} in {info.rejected_queue} could not become runs"
         advice = "Read the actorjobs-rejection-reason header of each message, then republish or delete it."
@@ -533,10 +540,13 @@ async def repair_store(services: Services, *, count_lost_attempts: bool) -> list
     counter = _RepairCounter()
     detector = FailureDetector(services.store, Lease(clock=services.clock), services.clock)
     services.events.subscribe(counter)
-    while await rescue(services, detector, count_lost_attempts=count_lost_attempts):
-        pass
-    while await expire(services):
-        pass
+    try:
+        while await rescue(services, detector, count_lost_attempts=count_lost_attempts):
+            pass
+        while await expire(services):
+            pass
+    finally:
+        services.events.unsubscribe(counter)
     message = f"rescued {plural(counter.rescued, 'run')} from dead workers, expired {plural(counter.expired, 'run')}"
     return [Finding("repair", "ok", message)]
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
+from actorjobs._engine.services import Services
 from actorjobs._model.journal import MessageRecord, MessageState, Recovery, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
@@ -36,7 +37,6 @@ MAX_DEPENDENCIES_SHOWN: Final = 10
 MAX_HOLDERS_SHOWN: Final = 3
 MAX_ENTRIES_SHOWN: Final = 10
 MAX_REJECTIONS_SHOWN: Final = 3
-RECOVERY_HINT: Final = "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 HIDDEN: Final = ""
 """The placeholder for the name of a run or batch that the caller may not see."""
 UNAVAILABLE: Final = "unavailable"
@@ -196,17 +196,21 @@ def _format_times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 
 
-async def load_details(
-    store: Store, run: Run, snapshot: RunSnapshot, may_see: Callable[[Run], Awaitable[bool]] | None
-) -> RunSnapshot:
-    """Extend the snapshot with the details needed to explain a single run.
+async def load_details(services: Services, run: Run, only: Callable[[Run], bool] | None) -> RunSnapshot:
+    """Load a snapshot with the details needed to explain a single run.
 
-    If `may_see` is given, only the runs that it allows are identified. Batches have no
-    owner to check, so they are all hidden in that case.
+    With `only` or a policy, only the runs that they allow are identified. Batches have
+    no owner to check, so they are all hidden in that case.
 
     Returns:
-        The extended snapshot.
+        The snapshot.
     """
+
+    async def may_see(other: Run) -> bool:
+        return (only is None or only(other)) and await services.guard.may_read(other)
+
+    store = services.store
+    snapshot = await load_snapshot(store, [run])
     if run.state is not RunState.SUCCEEDED and run.id not in snapshot.journals:
         snapshot = replace(snapshot, journals=await _load_journals(store, [run]))
     journal = snapshot.journals.get(run.id, ())
@@ -221,7 +225,8 @@ async def load_details(
         snapshot = replace(snapshot, recovery=recovery, order=await store.limits.order_status(run.id))
     if run.state in WAITING:
         snapshot = await _load_dependencies(store, run, await _load_competitors(store, run, snapshot))
-        return snapshot if may_see is None else await _hide_other_runs(store, run, snapshot, may_see)
+        is_unrestricted = only is None and not services.guard.is_enabled
+        return snapshot if is_unrestricted else await _hide_other_runs(store, run, snapshot, may_see)
     if run.attempt <= 1:
         return snapshot
     return replace(snapshot, resumptions=find_resumptions(await store.runs.attempts(run.id), run.attempt))
@@ -298,10 +303,10 @@ def get_status(run: Run, snapshot: RunSnapshot) -> str:
     return next(_iter_reasons(run, snapshot))[0]
 
 
-def explain(run: Run, snapshot: RunSnapshot) -> Explanation:
-    """Build the explanation of a run from a snapshot."""
-    reasons = list(_iter_reasons(run, snapshot))
-    return Explanation(run=run, status=reasons[0][0], reasons=tuple(sentence for _, sentence in reasons))
+def explain(run: Run, snapshot: RunSnapshot, *, brief: bool = False) -> Explanation:
+    """Build the explanation of a run. `brief` omits the last error and the generic recovery hint."""
+    statuses, sentences = zip(*_iter_reasons(run, snapshot), strict=True)
+    return Explanation(run=run, status=statuses[0], reasons=(*sentences, *_iter_notes(run, snapshot, brief=brief)))
 
 
 def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
@@ -312,30 +317,31 @@ def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
         if run.corruption is not None:
             yield "corrupt", f"Its row is corrupt ({run.corruption}). Fix the row or delete the run."
         yield from _explain_running(run, snapshot) if run.state is RunState.RUNNING else _explain_waiting(run, snapshot)
+
+
+def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str]:
+    """Yield the sentences that do not affect the run's status."""
     for message in snapshot.rejected[-MAX_REJECTIONS_SHOWN:]:
         sender = "" if message.sender is None else f" from {message.sender}"
-        yield run.state.value, f"The message {message.name!r}{sender} was rejected: {first_line(message.reason)}"
+        yield f"The message {message.name!r}{sender} was rejected: {first_line(message.reason)}"
     if snapshot.unread:
         names = ", ".join(map(repr, sorted(set(snapshot.unread))[:MAX_ENTRIES_SHOWN]))
-        yield run.state.value, f"It has {plural(len(snapshot.unread), 'unread message')}: {names}."
+        yield f"It has {plural(len(snapshot.unread), 'unread message')}: {names}."
     if run.state is RunState.SUCCEEDED and run.cancel_requested_at is not None:
-        yield run.state.value, "Cancellation was requested, but its handler completed anyway."
-    for sentence in describe_last_error(run):
-        yield run.state.value, sentence
-    for sentence in _describe_order(run, snapshot.order):
-        yield run.state.value, sentence
+        yield "Cancellation was requested, but its handler completed anyway."
+    if not brief:
+        yield from describe_last_error(run)
+    yield from _describe_order(run, snapshot.order)
     if run.missing_key is not None:
-        yield run.state.value, f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
+        yield f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
     if run.replayed_as is not None:
-        yield run.state.value, f"It has been superseded by run {run.replayed_as}."
-    elif run.state in REOPENABLE:
-        yield run.state.value, _advise_recovery(run, snapshot)
-
-
-def _advise_recovery(run: Run, snapshot: RunSnapshot) -> str:
-    if run.state is RunState.DEAD_LETTERED and run.available_at >= BLOCKED_UNTIL:  # It could not take its input.
-        return "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
-    return snapshot.recovery.advice or RECOVERY_HINT
+        yield f"It has been superseded by run {run.replayed_as}."
+    elif run.state is RunState.DEAD_LETTERED and run.available_at >= BLOCKED_UNTIL:  # It could not take its input.
+        yield "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
+    elif snapshot.recovery.advice:
+        yield snapshot.recovery.advice
+    elif run.state in REOPENABLE and not brief:
+        yield "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 
 
 def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:

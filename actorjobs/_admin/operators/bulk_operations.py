@@ -10,8 +10,9 @@ from typing import Final, TypeAlias
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES, BulkResult, OnProgress
 from actorjobs._engine.services import Services
+from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.principal import principal_name
-from actorjobs._model.run import Run
+from actorjobs._model.run import Run, RunState
 from actorjobs._store.reports import Operation
 from actorjobs._support.text import plural
 from actorjobs._tasks import guard_cancellation, start_task
@@ -52,10 +53,9 @@ class Operations:
     ) -> BulkResult:
         """Apply an action to each run, in the order of their positions in `Ordered` keys."""
         eligible = await self._store.runs.sort_by_position(run_ids)
-        if action == "replay":
-            # Skip runs that were already replayed, so that their work is not done twice.
-            selected = await self._store.runs.get_each(eligible)
-            eligible = [run.id for run in selected if isinstance(run, Run) and run.replayed_as is None]
+        if action in ("cancel", "replay"):
+            selected = await self._store.runs.get_existing(eligible, omit_large=True)
+            eligible = [run.id for run in selected if await self._is_needed(action, run)]
         failed: list[tuple[str, str]] = []
         for processed, run_id in enumerate(eligible, start=1):
             try:
@@ -69,6 +69,14 @@ class Operations:
             skipped=len(run_ids) - len(eligible),
             failed=tuple(failed[:MAX_REPORTED_FAILURES]),
         )
+
+    async def _is_needed(self, action: str, run: Run) -> bool:
+        """Return `False` if a replay would repeat an earlier replay, or a cancellation would do nothing."""
+        if action == "replay":
+            return run.replayed_as is None
+        if run.state is RunState.DEAD_LETTERED:
+            return (await self._store.limits.order_status(run.id)).is_holding
+        return run.state not in TERMINAL
 
     async def _run(self, operation_id: int, work: Work) -> None:
         operations = self._store.operations

@@ -1,17 +1,20 @@
-"""Read the workers, secret fields and run counts of a namespace."""
+"""Read workers, secret fields, run counts, and redacted explanations and errors."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from typing_extensions import Unpack
 
-from actorjobs._admin.diagnostics.explain import load_workers
+from actorjobs._admin.diagnostics.explain import Explanation, explain, load_details, load_workers
 from actorjobs._admin.filters import Criteria, authorize_filter
 from actorjobs._admin.operators.redaction import RedactorRegistry
+from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.services import Services
-from actorjobs._model.run import RunState
-from actorjobs._store.reports import WorkerInfo
+from actorjobs._model.run import Run, RunState
+from actorjobs._store.reports import ErrorGroup, WorkerInfo
 
 
 class Reports:
@@ -30,6 +33,28 @@ class Reports:
         redactors = RedactorRegistry(self._services.registry.jobs)
         redactors.update(await self._store.workers.list())
         return redactors
+
+    async def explain(
+        self, run: Run, redactor: Redactor, *, only: Callable[[Run], bool] | None = None, brief: bool = False
+    ) -> Explanation:
+        """Explain a run like `Runs.explain`, with the run and the reasons redacted."""
+        snapshot = await load_details(self._services, run, only)
+        # The reasons quote only the start of each text, and a partial secret would not be recognized.
+        rejected = [replace(message, reason=redactor.text(message.reason or "")) for message in snapshot.rejected]
+        steps = [
+            replace(step, error=redactor.error(step.error)) if step.error else step
+            for step in snapshot.journals.get(run.id, ())
+        ]
+        snapshot = replace(snapshot, rejected=rejected, journals={run.id: steps})
+        explanation = explain(await asyncio.to_thread(redactor.run, run), snapshot, brief=brief)
+        return replace(explanation, reasons=tuple(map(redactor.text, explanation.reasons)))
+
+    async def redact_errors(self, groups: Sequence[ErrorGroup]) -> list[ErrorGroup]:
+        """Redact the error of each group with the secrets of its example run."""
+        redactors = await self.redactors()
+        examples = await self._store.runs.get_existing([group.example for group in groups], omit_large=True)
+        by_run = {run.id: redactors.for_run(run) for run in examples}
+        return [replace(group, error=by_run.get(group.example, Redactor(None)).error(group.error)) for group in groups]
 
     async def count_by_state(self, **criteria: Unpack[Criteria]) -> Mapping[RunState, int]:
         """Count the matching runs in each state. In a large store, this is faster than `Runs.counts`."""

@@ -88,6 +88,7 @@ class Intake:
         finally:
             self._processing -= 1
         self.recorded += 1
+        self._log_recovery()
         return "recorded"
 
     async def _record(self, queue: str, message: DeliveredMessage, job: JobMessage) -> None:
@@ -121,6 +122,7 @@ class Intake:
             else:
                 break
         self.rejected += 1
+        self._log_recovery()
         logger.warning(
             "Queue %s: moved a message to %s: %s",
             queue,
@@ -155,6 +157,10 @@ class Intake:
         except QueueNotDeclared:  # An operator may delete the queue to empty it.
             await self._declarer.shared(connection)
             await self._publisher.publish(connection, self._topology.rejected, body, properties)
+
+    def _log_recovery(self) -> None:
+        if not self._retrying:  # Otherwise, another message is still stuck.
+            self._log.clear()
 
     async def _back_off(self, reason: str) -> None:
         self._log.record(reason)

@@ -161,7 +161,12 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
                     rejected.append((number, str(error)))
-            run_sync(partial(_dispatch, runtime, envelopes))
+            try:
+                run_sync(partial(_dispatch, runtime, envelopes))
+            except BaseException:
+                if accepted:  # The earlier chunks are committed, so the user must not dispatch them again.
+                    _print_summary(accepted, rejected, as_json)
+                raise
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
     _print_summary(accepted, rejected, as_json)

@@ -13,7 +13,7 @@ from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.runs import replay_one
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._cli.selection import Selection
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._support.text import plural
 
@@ -26,7 +26,7 @@ Group = Annotated[str, typer.Argument(metavar="GROUP", help="The error group ID,
 @with_client
 async def list_errors(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List the errors of dead-lettered and retrying runs, most frequent first."""
-    groups = await runtime.errors.list()
+    groups = await get_admin(runtime).reports.redact_errors(await runtime.errors.list())
     print_list(groups, ("group", "job", "dead letters", "retrying", "last seen", "last error"), _format_row, as_json)
 
 
@@ -39,7 +39,7 @@ def _format_row(group: ErrorGroup) -> tuple[object, ...]:
 @with_client
 async def show(runtime: Runtime, group_id: Group, as_json: JsonOption = False) -> None:
     """Show an error group with its most recent traceback."""
-    group = await runtime.errors.get(group_id)
+    [group] = await get_admin(runtime).reports.redact_errors([await runtime.errors.get(group_id)])
     if as_json:
         print_json(group)
         return

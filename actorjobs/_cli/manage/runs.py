@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from itertools import groupby
 from typing import Annotated, Any
 
@@ -282,12 +282,9 @@ def _format_detail(entry: HistoryEntry) -> str:
 @with_client
 async def explain(runtime: Runtime, run_id: RunId, as_json: JsonOption = False) -> None:
     """Explain why a run is waiting, where it is running, or how it finished."""
-    run_id = await runtime.runs.find(run_id)
-    explanation = await runtime.runs.explain(run_id)
-    redactor = (await get_admin(runtime).reports.redactors()).for_run(explanation.run)
-    explanation = replace(
-        explanation, run=redactor.run(explanation.run), reasons=tuple(map(redactor.text, explanation.reasons))
-    )
+    run = await runtime.runs.get(await runtime.runs.find(run_id))
+    reports = get_admin(runtime).reports
+    explanation = await reports.explain(run, (await reports.redactors()).for_run(run))
     if as_json:
         print_json(explanation)
         return

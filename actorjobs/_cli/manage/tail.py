@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -21,7 +22,7 @@ from actorjobs._cli.connection import AppOption, JsonOption, require_store
 from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.output import cell, print_error, print_json
 from actorjobs._cli.selection import Job, Queue, Tenant
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs.errors import RunNotFound
@@ -51,7 +52,8 @@ def tail(
         lines = 0
         async with aclosing(changes):
             async for change in changes:
-                _print_change(change, as_json, resumed=not as_json and await _is_resumption(runtime, change))
+                resumed = not as_json and await _is_resumption(runtime, change)
+                _print_change(await _redact(runtime, change), as_json, resumed=resumed)
                 lines += 1
                 if lines == limit:
                     return
@@ -60,6 +62,18 @@ def tail(
     require_store(runtime.settings)
     with suppress(KeyboardInterrupt):
         asyncio.run(_run_until_interrupted(runtime, work))
+
+
+async def _redact(runtime: Runtime, change: Change) -> Change:
+    """Redact the text in a change's details, or drop the details if the run was deleted."""
+    if change.entry.detail.keys() <= {"worker", "actor"}:  # Most changes need no query.
+        return change
+    try:
+        run = await runtime.runs.get(change.run_id)
+    except RunNotFound:
+        return replace(change, entry=replace(change.entry, detail={}))
+    redactors = await get_admin(runtime).reports.redactors()
+    return replace(change, entry=redactors.for_run(run).entry(change.entry))
 
 
 async def _is_resumption(runtime: Runtime, change: Change) -> bool:

@@ -33,6 +33,7 @@ async def health_server(port: int | None, is_ready: Callable[[], bool]) -> Async
                 line = await reader.readline()
             status, body = _build_response(line.decode("latin-1").split(), is_ready)
             head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\n"
+            body = "" if line.startswith(b"HEAD ") else body
             writer.write(f"{head}Connection: close\r\nCache-Control: no-store\r\n\r\n{body}".encode())
             await writer.drain()
         writer.close()

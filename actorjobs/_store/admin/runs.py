@@ -126,6 +126,10 @@ class RunStore(Repository):
         by_id = {run.id: run for run in loaded}
         return [by_id.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
 
+    async def get_existing(self, run_ids: Sequence[str], *, omit_large: bool = False) -> Sequence[Run]:
+        """Fetch runs in the order of `run_ids`, skipping any that do not exist."""
+        return [run for run in await self.get_each(run_ids, omit_large=omit_large) if isinstance(run, Run)]
+
     @reads
     def envelope(self, connection: Connection, run_id: str) -> Envelope:
         """Rebuild the run's envelope for a replay, without the idempotency key."""

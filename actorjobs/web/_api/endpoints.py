@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from typing import Any, Final, Literal, TypeAlias, cast
 
 import orjson
@@ -231,10 +230,7 @@ async def get_history(ctx: RequestContext) -> Any:
     require(ctx.user, "payloads")
     run = await ctx.data.run(ctx.request.path_params["id"])
     redactor = await ctx.redactor.for_run(run)
-    return [
-        replace(entry, detail={key: redactor.text(str(value)) for key, value in entry.detail.items()})
-        for entry in await ctx.runtime.runs.history(run.id)
-    ]
+    return [redactor.entry(entry) for entry in await ctx.runtime.runs.history(run.id)]
 
 
 async def get_logs(ctx: RequestContext) -> Any:
@@ -253,11 +249,8 @@ async def explain_run(ctx: RequestContext) -> Any:
     `reasons` is empty unless the user has the `payloads` permission.
     """
     run = await ctx.data.run(ctx.request.path_params["id"])
-    redactor = await ctx.redactor.for_run(run)
-    scope = ctx.scope
-    explanation = await ctx.runtime.runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains)
-    reasons = explanation.reasons if "payloads" in ctx.user.permissions else ()
-    return {"status": explanation.status, "reasons": [redactor.text(reason) for reason in reasons]}
+    explanation = await ctx.redactor.explain(run, await ctx.redactor.for_run(run))
+    return {"status": explanation.status, "reasons": explanation.reasons}
 
 
 async def dispatch_run(ctx: RequestContext) -> Any:

@@ -279,9 +279,8 @@ def is_same_origin(request: Request) -> bool:
         return fetch_site in ("same-origin", "none")
     # Over plain HTTP, browsers send only Origin. A proxy may rewrite Host, so the same-site cookie is accepted too.
     origin = request.headers.get("origin")
-    return (
-        origin is None or urlsplit(origin).netloc == request.headers.get("host") or SAME_SITE_COOKIE in request.cookies
-    )
+    host = request.headers.get("host")
+    return origin is None or origin.partition("://")[2] == host or SAME_SITE_COOKIE in request.cookies
 
 
 def _parse_user(name: str, table: Mapping[str, Any]) -> User:

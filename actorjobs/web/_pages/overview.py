@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
 from starlette.responses import Response
 
+from actorjobs._admin.diagnostics.doctor import AlertFinding
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
 from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._model.run import RunState
@@ -30,9 +31,7 @@ LATE_SECONDS: Final = 60.0
 MAX_ANNOTATIONS: Final = 4
 LARGE_BATCH_SIZE: Final = 50
 THROUGHPUT_WINDOW: Final = timedelta(minutes=5)
-COVERED_CHECKS: Final = ("dead letters", "queue", "schedule")
-"""The prefixes of the `doctor` checks for which this page builds its own alerts."""
-CHECK_PAGES: Final[Mapping[str, str]] = {"dependencies": "/errors", "batch": "/batches"}
+CHECK_PAGES: Final = {"dependencies": "/errors", "batch": "/batches", "queue": "/queues", "schedule": "/schedules"}
 """The page that a `doctor` finding links to, by the prefix of its check."""
 
 
@@ -278,7 +277,7 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
                 href=ctx.render.url("/schedules"),
             )
     for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
-        if finding.level != "ok" and not finding.check.startswith(COVERED_CHECKS):
+        if finding.level != "ok" and not isinstance(finding, AlertFinding):
             page = next((path for prefix, path in CHECK_PAGES.items() if finding.check.startswith(prefix)), "/workers")
             yield Alert(
                 severity="bad" if finding.level == "error" else "warn",

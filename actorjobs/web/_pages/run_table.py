@@ -102,7 +102,7 @@ def _describe_status(run: Run, status: str, pause_reason: str | None, ctx: Reque
         case RunState.DEAD_LETTERED:
             return error_text or run.reason or ""
         case RunState.CANCELED:
-            return (run.reason or "") if "payloads" in ctx.user.permissions else ""
+            return run.reason or ""
         case RunState.EXPIRED:
             return "did not start in time"
         case _:

@@ -15,15 +15,13 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.explain import (
     AWAITING_MESSAGE,
     CANCELING,
-    RECOVERY_HINT,
     SLEEPING,
-    describe_last_error,
 )
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
-from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
-from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
+from actorjobs._codec.redaction import OTHER_JSON_FIELDS
+from actorjobs._model.run import HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
@@ -208,24 +206,21 @@ async def show_run(ctx: RequestContext) -> Response:
     """Render a run with its timeline, errors, journal, messages, logs, payload and history."""
     run = await ctx.data.run(ctx.request.path_params["id"])
     runs = ctx.runtime.runs
-    scope = ctx.scope
-    attempts, steps, messages, history, explanation, children = await asyncio.gather(
+    attempts, steps, messages, history, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
         runs.messages(run.id),
         runs.history(run.id),
-        runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains),
-        runs.list(**scope.restrict(parent=run.id, since=run.inserted_at), limit=MAX_CHILDREN),
+        runs.list(**ctx.scope.restrict(parent=run.id, since=run.inserted_at), limit=MAX_CHILDREN),
     )
     now = await ctx.data.now()
     redactor = await ctx.redactor.for_run(run, steps, messages)
     can_read = "payloads" in ctx.user.permissions
-    redacted = await asyncio.to_thread(redactor.run, run) if can_read else (await ctx.redactor.redact([run]))[0]
-    errors = _match_errors(attempts, redacted)
-    attempts = [replace(attempt, error=error) for attempt, error in zip(attempts, errors, strict=True)]
-    # Skip the reason that suggests CLI commands, and the last error, which has its own panel.
-    skipped = {RECOVERY_HINT, *describe_last_error(explanation.run)}
-    reasons = [redactor.text(reason) for reason in explanation.reasons if can_read and reason not in skipped]
+    # The last error has its own panel, and buttons replace the hint about CLI commands.
+    explanation = await ctx.redactor.explain(run, redactor, brief=True)
+    redacted = explanation.run
+    errors = {error.attempt: error for error in redacted.errors}
+    attempts = [replace(attempt, error=errors.get(attempt.number)) for attempt in attempts]
     open_entries = find_open_entries(run, steps)
     awaited = find_awaited_messages(open_entries)
     resumptions = find_resumptions(attempts)
@@ -248,12 +243,12 @@ async def show_run(ctx: RequestContext) -> Response:
         journal=await ctx.redactor.redact_journal(run, steps, messages),
         open_entries={entry.name for entry in open_entries},
         message_forms=build_message_forms(ctx, run, awaited),
-        history=[(entry, _format_details(entry, redactor) if can_read else "") for entry in history],
+        history=[(entry, _format_details(redactor.entry(entry)) if can_read else "") for entry in history],
         run_status=explanation.status,
         state_label=_describe_state(run, explanation.status, list(awaited), len(resumptions)),
         is_awaiting=explanation.status in (*AWAITING_LABELS, CANCELING),
         estimated_end=_estimate_end(redacted),
-        reasons=[localize_times(reason, now, ctx.render.zone) for reason in reasons],
+        reasons=[localize_times(reason, now, ctx.render.zone) for reason in explanation.reasons],
         timeline=build_timeline(redacted, attempts, steps, children.runs, history, now, ctx.render.clock),
         children=await build_rows(ctx, children),
         has_more_children=len(children) == MAX_CHILDREN,
@@ -298,15 +293,9 @@ def _estimate_end(run: Run) -> datetime | None:
     return run.attempted_at + (run.progress_at - run.attempted_at) / fraction
 
 
-def _match_errors(attempts: Sequence[Attempt], redacted: Run) -> list[ErrorInfo | None]:
-    """Return the redacted error of each attempt."""
-    by_attempt = {error.attempt: error for error in redacted.errors}
-    return [by_attempt.get(attempt.number) for attempt in attempts]
-
-
-def _format_details(entry: HistoryEntry, redactor: Redactor) -> str:
+def _format_details(entry: HistoryEntry) -> str:
     details = (f"{key}: {str(value)[:MAX_DETAIL_LENGTH]}" for key, value in entry.detail.items() if value is not None)
-    return redactor.text("; ".join(details))
+    return "; ".join(details)
 
 
 async def update_run(ctx: RequestContext) -> Response:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Final, cast
+from typing import Final
 
 import orjson
 from markupsafe import Markup, escape
@@ -78,36 +78,6 @@ def format_json_line(value: object) -> str:
     """Format a value as a single line of JSON, truncated if it is long."""
     text = orjson.dumps(value, default=str).decode()
     return text if len(text) <= MAX_LINE_LENGTH else text[:MAX_LINE_LENGTH] + "…"
-
-
-def truncate_json(value: Any, characters: int) -> Any:
-    """Truncate a JSON value after about `characters` characters, without reading the rest."""
-    return _truncate(value, [characters])
-
-
-def _truncate(value: Any, budget: list[int]) -> Any:
-    """Truncate recursively. `budget[0]` is the number of characters that remain."""
-    budget[0] -= 1
-    if isinstance(value, str):
-        prefix = value[: max(budget[0], 0)]
-        budget[0] -= len(prefix)
-        return prefix
-    if isinstance(value, Mapping):
-        fields: dict[str, Any] = {}
-        for name, item in cast("Mapping[str, Any]", value).items():
-            if budget[0] <= 0:
-                break
-            budget[0] -= len(name)
-            fields[name] = _truncate(item, budget)
-        return fields
-    if isinstance(value, list):
-        items: list[Any] = []
-        for item in value:  # pyright: ignore[reportUnknownVariableType]
-            if budget[0] <= 0:
-                break
-            items.append(_truncate(item, budget))
-        return items
-    return value
 
 
 def highlight(text: str, terms: Iterable[str]) -> Markup:

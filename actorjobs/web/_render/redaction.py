@@ -5,20 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any, Final, cast
 
 import orjson
 
+from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
 from actorjobs._model.journal import MessageRecord, StepRecord
-from actorjobs._model.run import ErrorInfo, Run
+from actorjobs._model.run import ErrorInfo, Run, RunState
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
+from actorjobs._runtime.runtime import get_admin
 from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
-from actorjobs.web._auth.permissions import User, require
+from actorjobs.web._auth.permissions import User, get_scope, require
 from actorjobs.web._data import Queries
-from actorjobs.web._render.formatting import truncate_json
 from actorjobs.web._state import AppState
 
 MAX_PREVIEW_LENGTH: Final = 1000
@@ -68,10 +70,19 @@ class UserRedactor:
                 pairs = [
                     (redactor, run) for redactor, run in pairs if is_visible_match(redactor.run(run), run, matched_by)
                 ]
-            return [redactor.run(_truncate_run(run) if truncate else run) for redactor, run in pairs]
+            return [redactor.run(_truncate_run(run, redactor) if truncate else run) for redactor, run in pairs]
 
         # Payloads can be large, and the event loop is shared with the host application.
         return await asyncio.to_thread(redact_all)
+
+    async def explain(self, run: Run, redactor: Redactor, *, brief: bool = False) -> Explanation:
+        """Explain a run to this user. The reasons require the `payloads` permission."""
+        scope = get_scope(self._user)
+        only = None if scope.is_unrestricted else scope.contains
+        explanation = await get_admin(self._runtime).reports.explain(run, redactor, only=only, brief=brief)
+        if "payloads" in self._user.permissions:
+            return explanation
+        return replace(explanation, run=_strip_contents(run), reasons=())
 
     async def redact_own(self, run: Run) -> Run:
         """Redact a run that this user dispatched, whose result needs no permission."""
@@ -139,17 +150,32 @@ def _strip_contents(run: Run) -> Run:
     """Remove the data that requires the `payloads` permission."""
     errors = tuple(map(_strip_error, run.errors))
     hidden: dict[str, Any] = {"payload": None, "result": None, **OTHER_JSON_FIELDS}
-    return replace(run, **hidden, errors=errors)
+    return replace(run, **hidden, errors=errors, reason=None if run.state is RunState.CANCELED else run.reason)
 
 
-def _truncate_run(run: Run) -> Run:
+def _truncate_run(run: Run, redactor: Redactor) -> Run:
     """Keep only the start of the payload and of the last error, for display in a table."""
-    errors = tuple(
-        replace(error, message=error.message[:MAX_PREVIEW_LENGTH], stack="", frames=()) for error in run.errors[-1:]
-    )
-    return replace(
-        run, payload=truncate_json(run.payload, MAX_PREVIEW_LENGTH), result=None, errors=errors, **OTHER_JSON_FIELDS
-    )
+    remaining = MAX_PREVIEW_LENGTH
+
+    def has_room(_: object) -> bool:
+        return remaining > 0
+
+    def truncate(value: Any) -> Any:
+        nonlocal remaining
+        remaining -= 1
+        if isinstance(value, str):
+            remaining -= len(value)
+            return redactor.truncate(value, MAX_PREVIEW_LENGTH)
+        if isinstance(value, Mapping):
+            fields = cast("Mapping[str, Any]", value)
+            return {name: truncate(fields[name]) for name in takewhile(has_room, fields)}
+        if isinstance(value, list):
+            return [truncate(item) for item in takewhile(has_room, cast("Sequence[Any]", value))]
+        return value
+
+    payload = truncate(run.payload)
+    errors = tuple(replace(error, message=truncate(error.message), stack="", frames=()) for error in run.errors[-1:])
+    return replace(run, payload=payload, result=None, errors=errors, **OTHER_JSON_FIELDS)
 
 
 def restore_secrets(edited: Any, redacted: Any, original: Any) -> Any:

@@ -97,8 +97,9 @@ async def test_kills_and_a_database_outage_neither_lose_nor_duplicate_a_job(
 
 
 async def test_message_stays_in_rabbitmq_while_the_database_is_down(
-    broker: Broker, postgres_url: str, monkeypatch: pytest.MonkeyPatch
+    broker: Broker, postgres_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "actorjobs.broker")
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.intake.RETRY_DELAY", 0.05)
     async with Proxy(postgres_url) as database, broker.runtime(store=database.url) as worker:
         database.refuse()
@@ -108,6 +109,7 @@ async def test_message_stays_in_rabbitmq_while_the_database_is_down(
         database.heal()
         assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
         assert "job messages" not in worker.health
+    assert "Processing job messages" in caplog.messages
     assert await broker.depth(broker.rejected) == 0
 
 

@@ -154,10 +154,12 @@ def test_report_describes_custom_scheduler_counts_and_external_module(run: Run, 
     (tmp_path / "tides.py").write_text(
         "from celery import Celery, beat\nclass Tides(beat.PersistentScheduler): ...\n"
         "celery = Celery()\ncelery.conf.beat_scheduler = Tides\n@celery.task\ndef rise(a, b): ...\n"
+        "celery.conf.beat_schedule = {'flood': {'task': 'tides.rise', 'schedule': 60, 'args': [1]}}\n"
     )
     output = run("actorjobs", "migrate", "celery", "tides:app", "--to", "moved.py")
     assert "to do: Add type hints to 2 parameters." in output
     assert "(1 job, 0 schedules)" in output
+    assert "(flood): The schedule's arguments do not match its task: missing a required argument: 'b'." in output
     assert "left out: tides.py:4: Schedules managed by Tides are not migrated" in output
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", f"../{tmp_path.name}_jobs.py")
     assert f'"observers": "{tmp_path.name}_jobs.OBSERVERS"' in output

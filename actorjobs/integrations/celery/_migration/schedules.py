@@ -33,7 +33,11 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None
-    arguments = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    try:
+        arguments = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    except TypeError as error:
+        note(Kind.OMITTED, f"The schedule's arguments do not match its task: {error}.")
+        return None
     payload = literal(arguments)
     if payload is None:
         note(Kind.OMITTED, "The schedule's arguments are not literals.")
