@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any, TypeAlias
 
 from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
-from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, has_criteria, resolve_filter
+from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
@@ -73,7 +73,7 @@ class BulkResult:
 class BulkOptions(Criteria, total=False):
     """The keyword arguments of bulk operations such as `Runs.cancel_many`.
 
-    All keys of `Criteria` are accepted too, unless a `RunFilter` is passed.
+    All keys of `Criteria` are accepted too.
 
     Attributes:
         everything: Must be `True` to run the operation without any criterion.
@@ -109,9 +109,7 @@ class Plan:
     """Whether to try skipped runs again at the end, because a later group may free them."""
 
 
-def build_plan(
-    where: RunFilter | None, options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]
-) -> Plan:
+def build_plan(options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]) -> Plan:
     """Validate the options of a bulk operation.
 
     `possible` contains the states that the operation applies to. `default` contains the
@@ -126,7 +124,7 @@ def build_plan(
     """
     settings: dict[str, Any] = {name: options[name] for name in _OPTION_NAMES if name in options}  # type: ignore[literal-required]
     _check_options(settings)
-    where = resolve_filter(where, {name: value for name, value in options.items() if name not in _OPTION_NAMES})
+    where = build_filter({name: value for name, value in options.items() if name not in _OPTION_NAMES})
     if not settings.pop("everything", False) and not has_criteria(where):
         raise InvalidOption(
             "This operation would apply to every run. Pass a criterion such as job=, or confirm with everything=True."

@@ -72,40 +72,34 @@ class Criteria(TypedDict, total=False):
     payload: Mapping[str, str] | None
 
 
-def run_filter(
-    *,
-    state: States = None,
-    replayed: bool | None = None,
-    has_journal: bool | None = None,
-    payload: Mapping[str, str] | None = None,
-    **criteria: Any,
-) -> RunFilter:
+def build_filter(criteria: Mapping[str, Any]) -> RunFilter:
     """Build a validated filter, raising `InvalidOption` for an invalid criterion."""
-    times: dict[str, Any] = {
-        name: to_utc(name, criteria.pop(name, None)) for name in ("since", "until", "finished_since")
-    }
-    lists: dict[str, Any] = {name: _parse_names(name, criteria.pop(name, None)) for name in _LIST_CRITERIA}
-    check_strings(**criteria)
-    if "*" in (lists["job"] or ()):
+    where = RunFilter(**{name: _parse_criterion(name, value) for name, value in criteria.items()})
+    if "*" in (where.job or ()):
         raise InvalidOption("job='*' would match every run. Use a prefix such as 'mail*', or omit job.")
-    parse_search_terms(criteria.get("search"))
-    for name, flag in (("replayed", replayed), ("has_journal", has_journal)):
-        if not isinstance(cast("object", flag), bool | None):
-            raise InvalidOption(f"{name} must be True, False or None, got {type(flag).__name__}.")
-    for text in (*(payload or {}), *(payload or {}).values()):
-        check_strings(payload=text)
-    return RunFilter(
-        state=_parse_states(state),
-        replayed=replayed,
-        has_journal=has_journal,
-        payload=payload,
-        **lists,
-        **times,
-        **criteria,
-    )
+    parse_search_terms(where.search)
+    return where
 
 
-_LIST_CRITERIA = ("job", "queue", "tenant", "error")
+def _parse_criterion(name: str, value: Any) -> Any:
+    match name:
+        case "state":
+            return _parse_states(value)
+        case "since" | "until" | "finished_since":
+            return to_utc(name, value)
+        case "job" | "queue" | "tenant" | "error":
+            return _parse_names(name, value)
+        case "replayed" | "has_journal":
+            if not isinstance(value, bool | None):
+                raise InvalidOption(f"{name} must be True, False or None, got {type(value).__name__}.")
+        case "payload":
+            for text in (*value, *value.values()) if value else ():
+                check_strings(payload=text)
+        case _ if name in _CRITERIA:
+            check_strings(**{name: value})
+        case _:
+            raise InvalidOption(f"Unknown criterion {name!r}. Expected one of: {', '.join(_CRITERIA)}.")
+    return value
 
 
 def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
@@ -127,23 +121,9 @@ def check_strings(**values: object) -> None:
             raise InvalidOption(f"{name} must be a string, got {type(value).__name__}.")
 
 
-def resolve_filter(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
-    """Build a validated filter from either a `RunFilter` or keyword criteria."""
-    if where is None:
-        unknown = criteria.keys() - {field.name for field in fields(RunFilter)}
-        if unknown:
-            raise InvalidOption(f"Unknown criterion {sorted(unknown)[0]!r}. Expected one of: {', '.join(_CRITERIA)}.")
-        return run_filter(**criteria)
-    if criteria:
-        raise InvalidOption("Pass either a RunFilter or keyword criteria, not both.")
-    if not isinstance(where, RunFilter):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise InvalidOption(f"The filter must be an aj.RunFilter, got {type(where).__name__}.")
-    return run_filter(**{name: getattr(where, name) for name in _CRITERIA})
-
-
 async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
     """Build a validated filter, raising `PolicyDenied` if listing is denied."""
-    where = resolve_filter(None, criteria)
+    where = build_filter(criteria)
     await authorize_listing(guard, where)
     return where
 

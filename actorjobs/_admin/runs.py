@@ -18,15 +18,7 @@ from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Plan, build_plan, exclude_replayed
 from actorjobs._admin.diagnostics.explain import Explanation, explain, get_status, load_details, load_snapshot
 from actorjobs._admin.export import export_runs
-from actorjobs._admin.filters import (
-    Criteria,
-    States,
-    authorize_filter,
-    check_strings,
-    resolve_filter,
-    run_filter,
-    to_utc,
-)
+from actorjobs._admin.filters import Criteria, States, authorize_filter, build_filter, check_strings, to_utc
 from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing, RunSync
 from actorjobs._admin.watch.tail import Change, Tail
 from actorjobs._admin.watch.waiting import RunWaiter
@@ -49,7 +41,6 @@ from actorjobs._model.run import (
     Envelope,
     HistoryEntry,
     Run,
-    RunFilter,
     RunState,
     is_run_id,
     is_short_id,
@@ -430,13 +421,7 @@ class Runs:
         return changed
 
     async def cancel_many(
-        self,
-        filter: RunFilter | None = None,
-        /,
-        *,
-        reason: str | None = None,
-        force: bool = False,
-        **options: Unpack[BulkOptions],
+        self, *, reason: str | None = None, force: bool = False, **options: Unpack[BulkOptions]
     ) -> BulkResult:
         """Cancel all matching runs, oldest first.
 
@@ -444,7 +429,6 @@ class Runs:
         `state="dead_lettered"` to cancel the dead letters that hold an `Ordered` key.
 
         Args:
-            filter: The runs to select, as an alternative to keyword criteria.
             reason: An explanation to record with the change.
             force: Whether to stop durable runs without letting them compensate, and to
                 release the keys of runs whose threads are still running.
@@ -464,7 +448,7 @@ class Runs:
         """
         check_strings(reason=reason)
         unfinished = frozenset(RunState) - TERMINAL
-        plan = build_plan(filter, options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
+        plan = build_plan(options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
 
         async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
             changed = await self._cancel(run_ids, reason, force=force)
@@ -564,13 +548,7 @@ class Runs:
         return new_id
 
     async def replay_many(
-        self,
-        filter: RunFilter | None = None,
-        /,
-        *,
-        delay: float | timedelta | None = None,
-        reason: str | None = None,
-        **options: Unpack[BulkOptions],
+        self, *, delay: float | timedelta | None = None, reason: str | None = None, **options: Unpack[BulkOptions]
     ) -> BulkResult:
         """Replay all matching finished runs, oldest first.
 
@@ -579,7 +557,6 @@ class Runs:
         A run that has compensated is reported as a failure. Use `replay` to start it over.
 
         Args:
-            filter: The runs to select, as an alternative to keyword criteria.
             delay: How long to wait before each new run is due, in seconds or as a
                 `timedelta`. By default, a canceled run's future due time is kept.
             reason: An explanation to record with the change.
@@ -599,7 +576,7 @@ class Runs:
         """
         seconds(0.0 if delay is None else delay, "delay")
         check_strings(reason=reason)
-        plan = exclude_replayed(build_plan(filter, options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
+        plan = exclude_replayed(build_plan(options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
 
         async def replay_one(run: Run) -> ItemResult:
             # Another caller may be replaying or retrying the same runs concurrently.
@@ -629,14 +606,7 @@ class Runs:
         async with self._hold_batch(plan.where.batch):
             return await self._bulk.run("replay", plan, self._bulk.with_runs(plan, apply), reason=reason)
 
-    async def retry_many(
-        self,
-        filter: RunFilter | None = None,
-        /,
-        *,
-        reason: str | None = None,
-        **options: Unpack[BulkOptions],
-    ) -> BulkResult:
+    async def retry_many(self, *, reason: str | None = None, **options: Unpack[BulkOptions]) -> BulkResult:
         """Retry all matching runs, oldest first.
 
         Unless `state` is given, this selects dead-lettered, canceled and expired runs.
@@ -645,7 +615,6 @@ class Runs:
         unique key.
 
         Args:
-            filter: The runs to select, as an alternative to keyword criteria.
             reason: An explanation to record with the change.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
@@ -662,7 +631,7 @@ class Runs:
                 call the method again to finish.
         """
         check_strings(reason=reason)
-        plan = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
+        plan = exclude_replayed(build_plan(options, possible=REOPENABLE, default=REOPENABLE))
         return await self._retry_planned(plan, reason)
 
     async def _retry_planned(self, plan: Plan, reason: str | None) -> BulkResult:
@@ -803,21 +772,13 @@ class Runs:
             start = find_deadline_start(await self._store.runs.history(run.id), run.inserted_at, job.deadline)
             check_start(job, (due - start).total_seconds())
 
-    async def reschedule_many(
-        self,
-        filter: RunFilter | None = None,
-        /,
-        *,
-        run_at: datetime | None = None,
-        **options: Unpack[BulkOptions],
-    ) -> BulkResult:
+    async def reschedule_many(self, *, run_at: datetime | None = None, **options: Unpack[BulkOptions]) -> BulkResult:
         """Change when all matching waiting runs are due, oldest first.
 
         Unless `state` is given, this selects retrying runs. Blocked runs are skipped.
         Limits, pauses, unique keys and the sleeps of durable runs still apply.
 
         Args:
-            filter: The runs to select, as an alternative to keyword criteria.
             run_at: The new due time, with a time zone. Defaults to now.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
@@ -834,7 +795,7 @@ class Runs:
                 call the method again to finish.
         """
         due = to_utc("run_at", run_at)
-        plan = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
+        plan = build_plan(options, possible=WAITING, default={RunState.RETRYING})
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             results: dict[str, ItemResult] = {}
@@ -977,14 +938,13 @@ class Runs:
         self._events.run_changed("deleted", run)
         await self._audit.record_for_run(run, "delete")
 
-    async def delete_many(self, filter: RunFilter | None = None, /, **options: Unpack[BulkOptions]) -> BulkResult:
+    async def delete_many(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Delete all matching runs, oldest first.
 
         Unless `state` is given, this selects finished runs. The runs that `delete` would
         reject are skipped, unless the runs that need them are deleted too.
 
         Args:
-            filter: The runs to select, as an alternative to keyword criteria.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 
@@ -999,7 +959,7 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        plan = build_plan(filter, options, possible=WAITING | TERMINAL, default=TERMINAL)
+        plan = build_plan(options, possible=WAITING | TERMINAL, default=TERMINAL)
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             deleted = await self._store.runs.delete_many([run.id for run in group])
@@ -1116,7 +1076,7 @@ class Runs:
             PolicyDenied: The policy does not allow listing these runs. Raised when the
                 iteration starts.
         """
-        return export_runs(self._services, self._audit, resolve_filter(None, criteria))
+        return export_runs(self._services, self._audit, build_filter(criteria))
 
     def tail(
         self,
@@ -1151,7 +1111,7 @@ class Runs:
             PolicyDenied: The policy does not allow listing these runs. Raised when the
                 iteration starts.
         """
-        where = run_filter(state=state, job=job, queue=queue, tenant=tenant)
+        where = build_filter({"state": state, "job": job, "queue": queue, "tenant": tenant})
         return Tail(self._services, where=where, on_skipped=on_skipped).changes(to_utc("since", since))
 
     def handle(self, run_id: str, job: str, *, existing: bool = False) -> RunHandle[Any]:

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 from actorjobs._admin.audit import describe_criteria
 from actorjobs._admin.bulk import BulkResult
-from actorjobs._admin.filters import parse_time, resolve_filter
+from actorjobs._admin.filters import build_filter, parse_time
 from actorjobs._admin.runs import Runs, dispatch_replay
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
@@ -160,7 +160,7 @@ async def start_operation(
     if criteria is None:
         target = ", ".join(f"run {run_id}" for run_id in ids)
     else:
-        target = describe_criteria(resolve_filter(None, criteria))
+        target = describe_criteria(build_filter(criteria))
     runs = ctx.runtime.runs
     operations = get_admin(ctx.runtime).operations
     apply = _bind_action(runs, action, reason=reason, run_at=run_at)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
-from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter, select_jobs
+from actorjobs._admin.filters import build_filter, has_criteria, parse_time, select_jobs
 from actorjobs._model.run import is_run_id, is_short_id
 from actorjobs._store.reports import ErrorGroup, RunCounts
 from actorjobs._store.search.error_groups import MAX_GROUPS
@@ -103,7 +103,7 @@ class RunSearch:
             # The search results are limited to the same jobs.
             criteria["job"] = select_jobs(self._redactors.visible_jobs, criteria.get("job"), self._data.job_names)
         # The scope does not count as a criterion: an empty search selects every run in it.
-        if not everything and not has_criteria(resolve_filter(None, parse_search(text))):
+        if not everything and not has_criteria(build_filter(parse_search(text))):
             raise InvalidOption(
                 "An empty search would apply this action to every run. Enter a search, such as job:mail, or set "
                 "everything=true to confirm."

@@ -23,6 +23,7 @@ from statistics import median
 import httpx
 
 import actorjobs as aj
+from actorjobs._model.run import RunFilter
 from benchmarks.features.batches import SQLITE, empty, new_store
 from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.plan import ROOT, bare_environment
@@ -105,7 +106,7 @@ async def measure_drain(store: str, runs: int, pages: int) -> float:
 async def _first_and_last_runs(client: aj.Runtime) -> AsyncGenerator[aj.types.Run]:
     """Yield the newest and oldest runs, which include the first start and last end."""
     newest = await client.runs.list(limit=1000)
-    oldest = await client._session.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, oldest_first=True)
+    oldest = await client._session.store.runs.list(RunFilter(), limit=1000, cursor=None, oldest_first=True)
     for page in (newest, oldest):
         for run in page:
             yield run

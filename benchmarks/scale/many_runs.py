@@ -27,7 +27,7 @@ from typing import Any
 import httpx
 
 import actorjobs as aj
-from actorjobs._model.run import shorten_id
+from actorjobs._model.run import RunFilter, shorten_id
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from benchmarks.harness.command import parse, positive_int
@@ -106,13 +106,13 @@ async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
             f"  {'search, all pages':<34} {(time.perf_counter() - started_at) * 1e3:>9,.1f} ms  {count} runs",
             flush=True,
         )
-        oldest = (await runtime._session.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
+        oldest = (await runtime._session.store.runs.list(RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
         await timed("find the oldest run by short ID", lambda: runtime.runs.find(shorten_id(oldest)))
         await timed("counts", lambda: runtime.runs.counts(search_seconds=1))
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare", search_seconds=1))
         count_by_state = runtime._session.store.runs.count_by_state
-        await timed("runs count", lambda: count_by_state(aj.RunFilter()))
-        await timed("runs count, job=bench:rare", lambda: count_by_state(aj.RunFilter(job="bench:rare")))
+        await timed("runs count", lambda: count_by_state(RunFilter()))
+        await timed("runs count, job=bench:rare", lambda: count_by_state(RunFilter(job="bench:rare")))
         await timed("queues.list", runtime.queues.list)
         await measure_pages(runtime)
 

@@ -53,7 +53,7 @@ async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -
         assert preview == BulkResult(matched=20)
         with aj.acting_as("ann"):
             result = await runtime.runs.cancel_many(
-                aj.RunFilter(tag="import"), reason="wrong file", on_progress=lambda *step: progress.append(step)
+                tag="import", reason="wrong file", on_progress=lambda *step: progress.append(step)
             )
         assert result == BulkResult(matched=20, done=20)
         assert progress == [(7, 20), (14, 20), (20, 20)]
@@ -279,10 +279,6 @@ async def test_rejects_invalid_arguments(make_runtime: MakeRuntime, arguments: A
         await dispatch_runs(runtime, 2)
         with pytest.raises(aj.InvalidOption, match=expected):
             await runtime.runs.cancel_many(**arguments)
-        with pytest.raises(aj.InvalidOption, match="not both"):
-            await runtime.runs.cancel_many(aj.RunFilter(job="x"), job="x")
-        with pytest.raises(aj.InvalidOption, match="RunFilter"):
-            await runtime.runs.cancel_many("x")  # type: ignore[arg-type]
         assert (await runtime.runs.counts()).states[aj.RunState.QUEUED] == 2
         assert (await runtime.runs.cancel_many(everything=True)).done == 2
 

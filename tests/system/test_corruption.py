@@ -133,9 +133,9 @@ class Shop:
         assert ids <= listed.union(run.id for run in page)
         assert handles[0].id in {run.id for run in await self.runtime.runs.list(limit=1000, payload={"n": "2"})}
         assert sum((await self.runtime.runs.counts(payload={"n": "2"})).states.values()) >= 1
-        assert not (await self.runtime.runs.cancel_many(aj.RunFilter(job="corruption:order"), limit=1000)).failed
+        assert not (await self.runtime.runs.cancel_many(job="corruption:order", limit=1000)).failed
         async with aj.Runtime(store=self.url, jobs=[order, mail, nightly], schedules=SCHEDULES).client():
-            await self.runtime.runs.delete_many(aj.RunFilter(job="corruption:mail"))
+            await self.runtime.runs.delete_many(job="corruption:mail")
         await self.runtime.runs.delete(handles[0].id)
 
 

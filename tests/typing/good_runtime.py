@@ -9,7 +9,6 @@ from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._jobs.dispatch.chain import chain
 from actorjobs._jobs.dispatch.request import RunHandle
-from actorjobs._model.run import RunFilter
 from actorjobs._runtime.runtime import Runtime
 from actorjobs.types import Accepted, Access, BatchInfo, CallNext, DispatchNext, Observation, Run
 
@@ -102,7 +101,7 @@ open_to_all = Runtime(policy=AllowAll())
 
 async def managing(runtime: Runtime) -> None:
     assert_type(await runtime.runs.cancel_many(job="x", tag="y", rate=5, dry_run=True), BulkResult)
-    assert_type(await runtime.runs.replay_many(RunFilter(state=(RunState.CANCELED,)), delay=5, limit=3), BulkResult)
+    assert_type(await runtime.runs.replay_many(state=RunState.CANCELED, delay=5, limit=3), BulkResult)
     assert_type(await runtime.runs.retry_many(everything=True, on_progress=print), BulkResult)
     assert_type(await runtime.runs.reschedule_many(payload={"customer_id": "7"}, rate=5), BulkResult)
     assert_type(await runtime.runs.explain("id"), Explanation)
