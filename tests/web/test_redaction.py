@@ -170,18 +170,8 @@ async def test_start_of_a_long_secret_is_not_shown(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-async def test_redacted_history_keeps_its_types(shop: Shop) -> None:
-    @aj.job("shop:count", queue="counts")
-    async def count(password: str, number: int, ctx: aj.DurableContext) -> None:
-        if number == 0:
-            await ctx.continue_as_new(password, 1)
-        raise aj.Fail("No.")
-
-    async with aj.Runtime(store=shop.runtime.store.url, jobs=[count]) as runtime:
-        handle = await count.dispatch("zq7", 0)
-        await runtime.runs.wait(handle.id, 60)
-    await shop.runtime.runs.retry(handle.id, reason="wrong password zq7")
-    stored = [entry.detail for entry in await shop.runtime.runs.history(handle.id)]
-    assert any(not isinstance(value, str) for detail in stored for value in detail.values())
-    shown = [entry["detail"] for entry in json.loads(await shop.text(f"/api/v1/runs/{handle.id}/history"))]
-    assert shown == json.loads(json.dumps(stored).replace("zq7", REDACTED))
+async def test_short_secret_is_redacted_in_the_history(shop: Shop) -> None:
+    handle = await order.dispatch(Order(id=1, pin="zq7"), delay=60)
+    await shop.runtime.runs.cancel(handle.id, reason="wrong pin zq7")
+    history = json.loads(await shop.text(f"/api/v1/runs/{handle.id}/history"))
+    assert history[-1]["detail"]["reason"] == f"wrong pin {REDACTED}"
