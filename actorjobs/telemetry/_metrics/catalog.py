@@ -52,12 +52,12 @@ class InstrumentKind(StrEnum):
     GAUGE = "gauge"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Metric:
     """A metric definition. `attributes` lists every attribute its series can have."""
 
-    name: str
     kind: InstrumentKind
+    name: str
     unit: str
     description: str
     attributes: tuple[str, ...] = ()
@@ -93,43 +93,25 @@ _RUN = (*_JOB, names.TENANT_ID)
 _defined: list[Metric] = []
 
 
-def _metric(
-    kind: InstrumentKind,
-    name: str,
-    unit: str,
-    description: str,
-    attributes: tuple[str, ...],
-    bounds: tuple[float, ...] = (),
-    is_global: bool = False,
-) -> Metric:
-    _defined.append(
-        Metric(
-            name=name,
-            kind=kind,
-            unit=unit,
-            description=description,
-            attributes=attributes,
-            bounds=bounds,
-            is_global=is_global,
-        )
-    )
-    return _defined[-1]
+def _define(metric: Metric) -> Metric:
+    _defined.append(metric)
+    return metric
 
 
 def _counter(name: str, unit: str, description: str, *attributes: str) -> Metric:
-    return _metric(InstrumentKind.COUNTER, name, unit, description, attributes)
+    return _define(Metric(InstrumentKind.COUNTER, name, unit, description, attributes))
 
 
 def _sum(name: str, unit: str, description: str, *attributes: str) -> Metric:
-    return _metric(InstrumentKind.SUM, name, unit, description, attributes)
+    return _define(Metric(InstrumentKind.SUM, name, unit, description, attributes))
 
 
 def _gauge(name: str, unit: str, description: str, *attributes: str, is_global: bool = False) -> Metric:
-    return _metric(InstrumentKind.GAUGE, name, unit, description, attributes, is_global=is_global)
+    return _define(Metric(InstrumentKind.GAUGE, name, unit, description, attributes, is_global=is_global))
 
 
 def _histogram(name: str, description: str, *attributes: str, bounds: tuple[float, ...] = SECONDS) -> Metric:
-    return _metric(InstrumentKind.HISTOGRAM, name, "s", description, attributes, bounds)
+    return _define(Metric(InstrumentKind.HISTOGRAM, name, "s", description, attributes, bounds))
 
 
 SENT = _counter(

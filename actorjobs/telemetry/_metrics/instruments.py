@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from importlib.metadata import PackageNotFoundError
+from operator import add
 from typing import Final, TypeAlias
 
 from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observation, get_meter_provider
@@ -119,7 +120,7 @@ class Meters:
                 self._counts[metric] = count
                 meter.create_observable_counter(name, [count.read], metric.unit, description)
             case InstrumentKind.SUM:
-                meter.create_observable_up_down_counter(name, [self._reader(metric, _add)], metric.unit, description)
+                meter.create_observable_up_down_counter(name, [self._reader(metric, add)], metric.unit, description)
             case InstrumentKind.GAUGE:
                 meter.create_observable_gauge(name, [self._reader(metric, max)], metric.unit, description)
 
@@ -157,10 +158,6 @@ class Meters:
             return [Observation(number, series.attributes(values)) for values, number in merged.items()]
 
         return read
-
-
-def _add(left: float, right: float) -> float:
-    return left + right
 
 
 _lock = threading.Lock()

@@ -5,7 +5,7 @@ Payload fields are included only if they are marked for tracing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final, TypeAlias, cast
 
@@ -34,8 +34,7 @@ class AttributeBuilder:
         self._destination = destination
         self._get_definition = get_definition
         self.common = lru_cache(CACHE_SIZE)(self._common)
-        self._traced = lru_cache(CACHE_SIZE)(self._traced_fields)
-        self._hidden = lru_cache(CACHE_SIZE)(self._hidden_fields)
+        self._traced = lru_cache(CACHE_SIZE)(self._find_traced)
 
     def dispatch(self, envelope: Envelope, operation: str) -> Attributes:
         """Return the attributes of a dispatch span."""
@@ -43,8 +42,8 @@ class AttributeBuilder:
         if envelope.replay_of:
             attributes[names.REPLAY_OF] = envelope.replay_of
         traced = self._traced(envelope.job)
-        if traced:
-            attributes |= _payload_attributes(traced, envelope.payload, self._hidden(envelope.job))
+        if traced is not None:
+            attributes |= _payload_attributes(traced, envelope.payload)
         return _add_optional_attributes(attributes, envelope.tenant, envelope.parent, envelope.priority)
 
     def attempt(self, claim: Claim, actor: str | None) -> Attributes:
@@ -57,8 +56,8 @@ class AttributeBuilder:
         if actor is not None:
             attributes[names.ACTOR_ID] = actor
         traced = self._traced(claim.job)
-        if traced:
-            attributes |= _payload_attributes(traced, codec.decode(claim.payload), self._hidden(claim.job))
+        if traced is not None:
+            attributes |= _payload_attributes(traced, codec.decode(claim.payload))
         return _add_optional_attributes(attributes, claim.tenant, claim.parent, claim.priority)
 
     def _of_run(self, job: str, queue: str, operation: str, run_id: str) -> Attributes:
@@ -88,13 +87,10 @@ class AttributeBuilder:
             attributes[names.CODE_FUNCTION_NAME] = definition.script.replace(":", ".")
         return attributes
 
-    def _traced_fields(self, job: str) -> Sequence[str]:
+    def _find_traced(self, job: str) -> Definition | None:
+        """Return the job's definition if it marks any payload field for tracing."""
         definition = self._get_definition(job)
-        return () if definition is None else definition.payload.traced
-
-    def _hidden_fields(self, job: str) -> frozenset[str]:
-        definition = self._get_definition(job)
-        return frozenset() if definition is None else definition.hidden_fields
+        return definition if definition is not None and definition.payload.traced else None
 
 
 def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
@@ -111,7 +107,7 @@ def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
 
 
 def _add_optional_attributes(
-    attributes: Attributes, tenant: str | None, parent: str | None, priority: int = DEFAULT_PRIORITY
+    attributes: Attributes, tenant: str | None, parent: str | None, priority: int
 ) -> Attributes:
     """Add the attributes that most runs do not have."""
     if tenant:
@@ -123,10 +119,13 @@ def _add_optional_attributes(
     return attributes
 
 
-def _payload_attributes(fields: Sequence[str], payload: Any, hidden: frozenset[str]) -> Attributes:
+def _payload_attributes(definition: Definition, payload: Any) -> Attributes:
     """Return the traced payload fields as attributes, with secrets redacted."""
+    fields = definition.payload.traced
     mapping = cast("Mapping[str, Any]", payload if isinstance(payload, dict) else {})
-    values = Redactor(hidden, payload).content({name: mapping[name] for name in fields if name in mapping})
+    values = Redactor(definition.hidden_fields, payload).content(
+        {name: mapping[name] for name in fields if name in mapping}
+    )
     return {
         f"{names.PAYLOAD}{name}": _to_attribute_value(values[name]) for name in fields if values.get(name) is not None
     }

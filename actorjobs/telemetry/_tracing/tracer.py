@@ -11,8 +11,6 @@ import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context as Variables
-from contextvars import Token
-from types import TracebackType
 from typing import Any, Final
 
 from opentelemetry import context, trace
@@ -84,14 +82,69 @@ class Tracer:
         one transaction. The caller's trace is propagated even without an SDK.
         """
         if self.is_on or self.current_span() is not self.no_span:
-            span_class = _BatchDispatchSpan if is_batch and len(envelopes) > 1 else _SingleDispatchSpan
+            start = self._start_batch if is_batch and len(envelopes) > 1 else self._start_single
             try:
                 if _is_in_ended_attempt():  # An empty context has no span, baggage, or lineage.
-                    return Variables().run(span_class, self._tracer, self._builder, envelopes)
-                return span_class(self._tracer, self._builder, envelopes)
+                    return Variables().run(start, envelopes)
+                return start(envelopes)
             except Exception:
                 logger.exception("Failed to start a dispatch span")
         return nullcontext(envelopes)
+
+    def _start_single(self, envelopes: Sequence[Envelope]) -> _DispatchSpan:
+        """Start the span of one dispatch. Attempt spans are its children or link to it."""
+        # The publisher of a job message has sent it already.
+        operation = names.SEND if external_publisher.get() is None else names.RECEIVE
+        span, envelope = self._start_span(envelopes[0], operation)
+        return _DispatchSpan(span, [envelope])
+
+    def _start_batch(self, envelopes: Sequence[Envelope]) -> _DispatchSpan:
+        """Start a `send` span for one transaction, linked to a `create` span per run."""
+        is_bulk = len(envelopes) >= BULK_THRESHOLD
+        created: list[tuple[Span, Envelope]] = []
+        try:
+            for envelope in envelopes:
+                created.append(self._start_span(envelope, names.CREATE, is_bulk=is_bulk))
+        finally:
+            for span, _envelope in created:
+                span.end()
+        routes = {(envelope.job, envelope.queue) for envelope in envelopes}
+        common = [self._builder.common(job, queue, names.SEND) for job, queue in routes]
+        shared = {key: value for key, value in common[0].items() if all(other.get(key) == value for other in common)}
+        job = shared.get(names.JOB_NAME)
+        contexts = [span.get_span_context() for span, _envelope in created]
+        sending = self._tracer.start_span(
+            names.SEND if job is None else f"{names.SEND} {job}",
+            kind=SpanKind.CLIENT,
+            attributes={**shared, names.MESSAGING_BATCH_MESSAGE_COUNT: len(envelopes)},
+            links=[link(span_context, names.LINK_CREATION) for span_context in contexts if span_context.is_valid],
+        )
+        return _DispatchSpan(sending, [envelope for _span, envelope in created])
+
+    def _start_span(self, envelope: Envelope, operation: str, *, is_bulk: bool = False) -> tuple[Span, Envelope]:
+        """Start the span of one dispatch, and return it with the updated envelope."""
+        member = tracestate.read_member(envelope.tracestate)
+        links = build_links(member)
+        has_own_trace = "traceparent" in envelope.model_fields_set
+        if has_own_trace and (envelope_context := parse_traceparent(envelope.traceparent, envelope.tracestate)):
+            links.append(link(envelope_context, names.LINK_CREATION))
+        span = self._tracer.start_span(
+            f"{operation} {envelope.job}",
+            kind=SpanKind.CLIENT if operation == names.RECEIVE else SpanKind.PRODUCER,
+            attributes=self._builder.dispatch(envelope, operation),
+            links=links,
+        )
+        running = propagation.lineage.get()
+        relation = member.relation or _choose_relation(envelope, running, is_bulk=is_bulk)
+        member_links = member.links if envelope.parent is None else {**member.links, **_parent_link(envelope.parent)}
+        if running is not None and relation == "parent":
+            member_links = {**member_links, propagation.DEPTH: str(running.depth + 1)}
+        span_context = None if has_own_trace else span.get_span_context()
+        if span_context is not None and not span_context.is_valid:
+            # Without an SDK, older OpenTelemetry versions return an invalid span instead of
+            # propagating the current one.
+            span_context = trace.get_current_span().get_span_context()
+        return span, _with_trace_context(envelope, span_context, relation, member_links)
 
     def mark_existing(self, result: Accepted) -> None:
         """Record on the current dispatch span that the run already existed."""
@@ -263,17 +316,13 @@ class _DispatchSpan:
     def __init__(self, span: Span, envelopes: Sequence[Envelope]) -> None:
         self._span = span
         self._envelopes = envelopes
-        self._token: Token[Context] | None = None
 
     def __enter__(self) -> Sequence[Envelope]:
         self._token = context.attach(trace.set_span_in_context(self._span))
         return self._envelopes
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if self._token is not None:
-            context.detach(self._token)
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        context.detach(self._token)
         try:
             # A canceled dispatch may have been committed, so it does not count as a
             # failure.
@@ -282,70 +331,6 @@ class _DispatchSpan:
             self._span.end()
         except Exception:
             logger.exception("Failed to end a dispatch span")
-
-
-class _SingleDispatchSpan(_DispatchSpan):
-    """The span of one dispatch. Attempt spans are its children or link to it."""
-
-    def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
-        # The publisher of a job message has sent it already.
-        operation = names.SEND if external_publisher.get() is None else names.RECEIVE
-        span, envelope = _start_dispatch_span(tracer, builder, envelopes[0], operation)
-        super().__init__(span, [envelope])
-
-
-class _BatchDispatchSpan(_DispatchSpan):
-    """A `send` span for one transaction, linked to a `create` span per run."""
-
-    def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
-        is_bulk = len(envelopes) >= BULK_THRESHOLD
-        created: list[tuple[Span, Envelope]] = []
-        try:
-            for envelope in envelopes:
-                created.append(_start_dispatch_span(tracer, builder, envelope, names.CREATE, is_bulk=is_bulk))
-        finally:
-            for span, _envelope in created:
-                span.end()
-        routes = {(envelope.job, envelope.queue) for envelope in envelopes}
-        common = [builder.common(job, queue, names.SEND) for job, queue in routes]
-        shared = {key: value for key, value in common[0].items() if all(other.get(key) == value for other in common)}
-        job = shared.get(names.JOB_NAME)
-        contexts = [span.get_span_context() for span, _envelope in created]
-        sending = tracer.start_span(
-            names.SEND if job is None else f"{names.SEND} {job}",
-            kind=SpanKind.CLIENT,
-            attributes={**shared, names.MESSAGING_BATCH_MESSAGE_COUNT: len(envelopes)},
-            links=[link(span_context, names.LINK_CREATION) for span_context in contexts if span_context.is_valid],
-        )
-        super().__init__(sending, [envelope for _span, envelope in created])
-
-
-def _start_dispatch_span(
-    tracer: trace.Tracer, builder: AttributeBuilder, envelope: Envelope, operation: str, *, is_bulk: bool = False
-) -> tuple[Span, Envelope]:
-    """Start the span of one dispatch, and return it with the updated envelope."""
-    member = tracestate.read_member(envelope.tracestate)
-    links = build_links(member)
-    has_own_trace = "traceparent" in envelope.model_fields_set
-    if has_own_trace and (envelope_context := parse_traceparent(envelope.traceparent, envelope.tracestate)) is not None:
-        links.append(link(envelope_context, names.LINK_CREATION))
-    span = tracer.start_span(
-        f"{operation} {envelope.job}",
-        kind=SpanKind.CLIENT if operation == names.RECEIVE else SpanKind.PRODUCER,
-        attributes=builder.dispatch(envelope, operation),
-        links=links,
-    )
-    running = propagation.lineage.get()
-    relation = member.relation or _choose_relation(envelope, running, is_bulk=is_bulk)
-    member_links = member.links if envelope.parent is None else {**member.links, **_parent_link(envelope.parent)}
-    if running is not None and relation == "parent":
-        member_links = {**member_links, propagation.DEPTH: str(running.depth + 1)}
-    span_context = None if has_own_trace else span.get_span_context()
-    if span_context is not None and not span_context.is_valid:
-        # Without an SDK, older OpenTelemetry versions return an invalid span instead of
-        # propagating the current one.
-        span_context = trace.get_current_span().get_span_context()
-    return span, _with_trace_context(envelope, span_context, relation, member_links)
 
 
 def _choose_relation(envelope: Envelope, running: Lineage | None, *, is_bulk: bool) -> Relation:
