@@ -13,21 +13,18 @@ from itertools import groupby
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-from actorjobs._admin.audit import AuditWriter, suppress_entries
+from actorjobs._admin.audit import suppress_entries
 from actorjobs._admin.bulk import Plan
+from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import check_strings
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
-from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.group_commit import group_calls
-from actorjobs._engine.results import Results
-from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.dispatch.batch import (
     PAGE_SIZE,
     Batch,
-    BatchDispatcher,
     Callback,
     Callbacks,
     MatchPrior,
@@ -44,7 +41,6 @@ from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
-from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -64,25 +60,15 @@ class Batches:
         ```
     """
 
-    def __init__(
-        self,
-        services: Services,
-        audit: AuditWriter,
-        *,
-        runs: Runs,
-        pipeline: DispatchPipeline,
-        dispatcher: BatchDispatcher,
-        resolver: DependencyResolver,
-        results: Results,
-    ) -> None:
-        self._audit = audit
-        self._store = services.store
-        self._guard = services.guard
-        self._dispatcher = dispatcher
-        self._resolver = resolver
-        self._pipeline = pipeline
+    def __init__(self, context: AdminContext, runs: Runs) -> None:
+        self._audit = context.audit
+        self._store = context.services.store
+        self._guard = context.services.guard
+        self._dispatcher = context.dispatcher
+        self._resolver = context.resolver
+        self._pipeline = context.pipeline
         self._runs = runs
-        self._results = results
+        self._results = context.results
         self._polls = WeakValueDictionary[str, Callable[[str], Awaitable[BatchInfo]]]()
         """The shared poll of each watched batch. A large batch is slow to count, and must delay no other."""
 
@@ -351,8 +337,8 @@ class Batches:
         page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
         runs = list(page)
         if page.cursor is None:
-            adopted = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(batch_id))
-            runs += [run for run in adopted if isinstance(run, Run) and run.state is state]
+            adopted = await self._store.runs.get_existing(await self._store.batches.list_adopted_runs(batch_id))
+            runs += [run for run in adopted if run.state is state]
         return [run for run in runs if await self._guard.may_read(run)], page.cursor
 
     async def cancel(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
@@ -564,8 +550,8 @@ class _PriorDispatches:
                 await self._store.batches.wait_for_dispatches(self._batch.id)
                 self._has_waited = True
             if self._cursor is None and self._enter is not None:  # Pre-existing runs added to the batch come first.
-                adopted = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(self._batch.id))
-                self._unmatched += [run for run in adopted if isinstance(run, Run)]
+                adopted = await self._store.batches.list_adopted_runs(self._batch.id)
+                self._unmatched += await self._store.runs.get_existing(adopted)
             where = RunFilter(batch=self._batch.id, parent=self._parent, since=self._since)
             page = await self._store.runs.list(where, limit=PAGE_SIZE, cursor=self._cursor, oldest_first=True)
             self._unmatched += page
@@ -580,11 +566,9 @@ class _PriorDispatches:
 
         A replay does not repeat the dispatches of the original run.
         """
-        run, *_ = await self._store.runs.get_each([run_id])
-        original, *_ = (
-            await self._store.runs.get_each([run.replay_of]) if isinstance(run, Run) and run.replay_of else [None]
-        )
-        return original.id if isinstance(original, Run) and original.state in REOPENABLE else None
+        ids = [run.replay_of for run in await self._store.runs.get_existing([run_id]) if run.replay_of]
+        originals = await self._store.runs.get_existing(ids) if ids else ()
+        return next((run.id for run in originals if run.state in REOPENABLE), None)
 
 
 def _identify_callback(store: Store, envelope: Envelope) -> tuple[str, str]:

@@ -167,6 +167,10 @@ def _check_options(settings: Mapping[str, Any]) -> None:
 
 @dataclass
 class _Tally:
+    """The action of a bulk operation, and its results so far."""
+
+    action: Action
+    apply: BulkAction
     matched: int = 0
     done: int = 0
     skipped: int = 0
@@ -208,17 +212,17 @@ class Bulk:
             PolicyDenied: The policy does not allow listing these runs.
         """
         where = plan.where
-        tally = _Tally()
+        tally = _Tally(action, apply)
         await authorize_listing(self._guard, where)
         if plan.dry_run:
-            return await self._run(action, plan, apply, tally)
+            return await self._run(plan, tally)
         target = describe_criteria(where)
         tenant = only_name(where.tenant)
         interruption: str | None = "stopped early"
         await self._audit.record_start(action, target, reason=reason, tenant=tenant)
         try:
             with suppress_entries():
-                result = await self._run(action, plan, apply, tally)
+                result = await self._run(plan, tally)
             interruption = None
             return result
         finally:
@@ -236,7 +240,7 @@ class Bulk:
 
         return apply
 
-    async def _run(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> BulkResult:
+    async def _run(self, plan: Plan, tally: _Tally) -> BulkResult:
         where = plan.where
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None, omit_large=True)
         if not newest.runs:
@@ -249,21 +253,19 @@ class Bulk:
         bounded = replace(plan, where=replace(where, until=until))
         if plan.dry_run and not self._guard.is_enabled:
             return BulkResult(matched=await self._count(bounded))
-        return await self._process_all(action, bounded, apply, last_id, tally)
+        return await self._process_all(bounded, last_id, tally)
 
     async def _count(self, plan: Plan) -> int:
         count = sum((await self._store.runs.count_by_state(plan.where)).values())
         return count if plan.limit is None else min(count, plan.limit)
 
-    async def _process_all(
-        self, action: Action, plan: Plan, apply: BulkAction, last_id: str, tally: _Tally
-    ) -> BulkResult:
+    async def _process_all(self, plan: Plan, last_id: str, tally: _Tally) -> BulkResult:
         started = self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
 
         async def process(group: Sequence[str], function: BulkAction) -> None:
             tally.matched += len(group)
-            await self._process_group(action, plan, function, group, tally)
+            await self._process_group(plan, function, group, tally)
             if plan.on_progress is not None:
                 plan.on_progress(tally.matched, max(total, tally.matched))
 
@@ -271,7 +273,7 @@ class Bulk:
         size = _group_size(plan, 0)
         for number, ids in enumerate(batched(ordered, size), start=1):
             group_started = self._clock.monotonic()
-            await process(list(await self._fetch(plan, ids)), plan.apply_in_order or apply)
+            await process(list(await self._fetch(plan, ids)), plan.apply_in_order or tally.apply)
             if number * size < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
         processed = set(ordered)
@@ -281,14 +283,14 @@ class Bulk:
             ids, cursor = await self._store.runs.list_ids(
                 plan.where, limit=_group_size(plan, tally.matched), cursor=cursor
             )
-            await process([run_id for run_id in ids if run_id <= last_id and run_id not in processed], apply)
+            await process([run_id for run_id in ids if run_id <= last_id and run_id not in processed], tally.apply)
             if cursor is None or cursor > last_id or tally.matched == plan.limit:
                 break
             await self._throttle(plan, tally.matched, started, group_started)
-        await self._revisit(action, plan, apply, tally)
+        await self._revisit(plan, tally)
         return tally.result()
 
-    async def _revisit(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> None:
+    async def _revisit(self, plan: Plan, tally: _Tally) -> None:
         """Process the skipped runs again until a round changes nothing."""
         size = _group_size(plan, 0)
         done = 0
@@ -301,14 +303,14 @@ class Bulk:
                 group_started = self._clock.monotonic()
                 group = list(await self._fetch(plan, page))
                 tally.skipped -= len(group)
-                await self._process_group(action, plan, apply, group, tally)
+                await self._process_group(plan, tally.apply, group, tally)
                 await self._throttle(plan, tally.done - done, started, group_started)
 
     async def _fetch(self, plan: Plan, run_ids: Sequence[str]) -> Mapping[str, Run]:
         """Fetch the runs that are still in one of the plan's states, by ID."""
         # Only a policy reads the contents.
-        found = await self._store.runs.get_each(run_ids, omit_large=not self._guard.is_enabled)
-        return {run.id: run for run in found if isinstance(run, Run) and run.state in (plan.where.state or ())}
+        found = await self._store.runs.get_existing(run_ids, omit_large=not self._guard.is_enabled)
+        return {run.id: run for run in found if run.state in (plan.where.state or ())}
 
     async def _list_ordered(self, plan: Plan) -> Sequence[str]:
         """List the runs for `apply_in_order`. IDs do not give the order of replays or delayed runs."""
@@ -319,14 +321,11 @@ class Bulk:
         except ValueRejected:  # The filter has read a corrupt payload, which only paging can skip.
             return ()
 
-    async def _process_group(
-        self, action: Action, plan: Plan, apply: BulkAction, group: Sequence[str], tally: _Tally
-    ) -> None:
+    async def _process_group(self, plan: Plan, apply: BulkAction, group: Sequence[str], tally: _Tally) -> None:
         allowed = group
         if self._guard.is_enabled:
-            allowed = [
-                run.id for run in (await self._fetch(plan, group)).values() if await self._is_allowed(action, run)
-            ]
+            runs = await self._fetch(plan, group)
+            allowed = [run.id for run in runs.values() if await self._is_allowed(tally.action, run)]
         tally.skipped += len(group) - len(allowed)
         if allowed and not plan.dry_run:
             for run_id, result in zip(allowed, await apply(allowed), strict=True):

@@ -9,7 +9,6 @@ from typing_extensions import Unpack
 
 from actorjobs._admin.filters import Criteria, authorize_filter
 from actorjobs._engine.services import Services
-from actorjobs._model.run import Run
 from actorjobs._store.reports import ErrorGroup
 from actorjobs.errors import RunNotFound
 
@@ -47,9 +46,7 @@ class Errors:
             InvalidOption: A criterion is unknown or invalid.
             PolicyDenied: The policy does not allow listing these runs.
         """
-        return await self._filter_readable(
-            await self._store.errors.list(None, await authorize_filter(self._guard, criteria))
-        )
+        return await self._list_readable(None, criteria)
 
     async def get(self, group_id: str, **criteria: Unpack[Criteria]) -> ErrorGroup:
         """Fetch one error group.
@@ -67,23 +64,19 @@ class Errors:
             InvalidOption: A criterion is unknown or invalid.
             PolicyDenied: The policy does not allow listing these runs.
         """
-        groups = await self._filter_readable(
-            await self._store.errors.list(group_id, await authorize_filter(self._guard, criteria))
-        )
+        groups = await self._list_readable(group_id, criteria)
         if not groups:
             raise RunNotFound(f"Error group {group_id[:16]!r} has no failing runs.")
         return groups[0]
 
-    async def _filter_readable(self, groups: Sequence[ErrorGroup]) -> Sequence[ErrorGroup]:
-        """Keep only groups whose example run is readable, as they expose its error."""
+    async def _list_readable(self, group_id: str | None, criteria: Criteria) -> Sequence[ErrorGroup]:
+        """List only groups whose example run is readable, as they expose its error."""
+        groups = await self._store.errors.list(group_id, await authorize_filter(self._guard, criteria))
         if not self._guard.is_enabled:
             return groups
-        examples = await self._store.runs.get_each([group.example for group in groups])
-        return [
-            group
-            for group, run in zip(groups, examples, strict=True)
-            if isinstance(run, Run) and await self._guard.may_read(run)
-        ]
+        examples = await self._store.runs.get_existing([group.example for group in groups])
+        readable = {run.id for run in examples if await self._guard.may_read(run)}
+        return [group for group in groups if group.example in readable]
 
     async def _recent_counts(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
         """Count each group's failing runs per half hour over the last 24 hours.

@@ -28,16 +28,11 @@ async def export_runs(services: Services, audit: AuditWriter, where: RunFilter) 
     await authorize_listing(guard, where)
     # Exports are audited because they are not redacted.
     await audit.record_start("export", describe_criteria(where), tenant=only_name(where.tenant))
-    cursor = None
-    while True:
-        page = await store.runs.list(where, limit=BATCH_SIZE, cursor=cursor, oldest_first=True)
+    async for page in store.runs.pages(where, BATCH_SIZE):
         readable = [run for run in page if await guard.may_read(run)]
         for group in batched(readable, MAX_CONCURRENT_LOADS):
             for record in await asyncio.gather(*(load_run_details(store, run) for run in group)):
                 yield record
-        cursor = page.cursor
-        if cursor is None:
-            return
 
 
 async def load_run_details(store: Store, run: Run) -> dict[str, Any]:

@@ -7,9 +7,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
-from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.context import AdminContext
 from actorjobs._codec import TypeCodec, clip, decode
-from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
@@ -26,9 +25,6 @@ from actorjobs.errors import InvalidOption, RunNotFound
 DEFAULT_EXPIRY = timedelta(days=7)
 MAX_SENDER_LENGTH = 128
 
-RunSync = Callable[[Callable[[], Awaitable[Any]]], Any]
-"""A function that calls an async function from synchronous code."""
-
 
 class Outgoing(NamedTuple):
     """The arguments of `Runs.send`."""
@@ -43,23 +39,16 @@ class Outgoing(NamedTuple):
 class MessageSender:
     """The implementation of `Runs.send` and `Runs.send_sync`."""
 
-    def __init__(
-        self,
-        services: Services,
-        audit: AuditWriter,
-        *,
-        send: Callable[[Message], Awaitable[Delivery]],
-        get_run: Callable[[str], Awaitable[Run]],
-        run_sync: RunSync,
-    ) -> None:
+    def __init__(self, context: AdminContext, get_run: Callable[[str], Awaitable[Run]]) -> None:
+        services = context.services
         self._inbox = services.store.inbox
         self._guard = services.guard
         self._jobs = services.registry.jobs
         self._events = services.events
-        self._audit = audit
-        self._send = send
+        self._audit = context.audit
+        self._send = context.send
         self._get_run = get_run
-        self._run_sync = run_sync
+        self._run_sync = context.run_sync
 
     async def send(self, outgoing: Outgoing, tx: Transaction | None) -> None:
         require_step("Sending a message")

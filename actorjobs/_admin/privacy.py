@@ -285,13 +285,9 @@ class Privacy:
                 self._events.run_changed(event, run, reason=CANCEL_REASON, force=True)
         return run_ids
 
-    async def _fetch_runs(self, locations: Sequence[DataLocation]) -> list[Run]:
+    async def _fetch_runs(self, locations: Sequence[DataLocation]) -> Sequence[Run]:
         """Fetch the runs at these locations, skipping any that have been deleted."""
-        return [
-            run
-            for run in await self._store.runs.get_each([location.id for location in locations])
-            if isinstance(run, Run)
-        ]
+        return await self._store.runs.get_existing([location.id for location in locations])
 
 
 def _parse_subject(where: Sequence[str], reason: str | None) -> DataSubject:

@@ -14,31 +14,27 @@ from typing import Any
 
 from typing_extensions import Unpack
 
-from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Plan, build_plan, exclude_replayed
+from actorjobs._admin.context import AdminContext
 from actorjobs._admin.diagnostics.explain import Explanation, explain, get_status, load_details, load_snapshot
 from actorjobs._admin.export import export_runs
 from actorjobs._admin.filters import Criteria, States, authorize_filter, build_filter, check_strings, to_utc
-from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing, RunSync
+from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing
 from actorjobs._admin.watch.tail import Change, Tail
 from actorjobs._admin.watch.waiting import RunWaiter
 from actorjobs._codec import LIMITS, clip
 from actorjobs._engine.group_commit import group_calls
-from actorjobs._engine.results import Results
-from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
-from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, UNFINISHED, WAITING
 from actorjobs._model.logs import LogLine
 from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
-    Accepted,
     Attempt,
-    Envelope,
     HistoryEntry,
     Run,
     RunState,
@@ -51,7 +47,6 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
@@ -59,7 +54,6 @@ from actorjobs._support.clock import seconds
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer, check_number
-from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
@@ -104,35 +98,26 @@ class Runs:
         ```
     """
 
-    def __init__(
-        self,
-        services: Services,
-        audit: AuditWriter,
-        *,
-        accept: Callable[[Envelope], Awaitable[Accepted]],
-        send: Callable[[Message], Awaitable[Delivery]],
-        run_sync: RunSync,
-        results: Results,
-        resolver: DependencyResolver,
-    ) -> None:
+    def __init__(self, context: AdminContext) -> None:
+        services = context.services
         self._services = services
         self._store = services.store
         self._clock = services.clock
         self._registry = services.registry
         self._guard = services.guard
         self._events = services.events
-        self._accept = accept
-        self._audit = audit
-        self._bulk = Bulk(services, audit)
+        self._pipeline = context.pipeline
+        self._audit = context.audit
+        self._bulk = Bulk(services, context.audit)
         self._held_batches: set[str] = set()
         """The IDs of the batches whose runs are being retried or replayed."""
         self._read: Callable[[str], Awaitable[Run]] = group_calls(
             self._store, "reads of runs", partial(self._store.runs.get_each, for_all=True)
         )
         """Merges concurrent reads, so that waiters cannot exhaust the connections."""
-        self._sender = MessageSender(services, audit, send=send, get_run=self._read, run_sync=run_sync)
-        self._resolver = resolver
-        self._waiter = RunWaiter(services, results, get_run=self.get, read_run=self._read, explain=self.explain)
+        self._sender = MessageSender(context, self._read)
+        self._resolver = context.resolver
+        self._waiter = RunWaiter(services, context.results, get_run=self.get, read_run=self._read, explain=self.explain)
 
     async def get(self, run_id: str) -> Run:
         """Fetch the current state of a run.
@@ -196,8 +181,7 @@ class Runs:
 
         async def may_read(run: Run) -> bool:
             # The policy may base its decision on an omitted value.
-            [complete] = await self._store.runs.get_each([run.id]) if run.omitted else [run]
-            return isinstance(complete, Run) and await self._guard.may_read(complete)
+            return bool(await self._waiter.find_readable(run.id)) if run.omitted else await self._guard.may_read(run)
 
         async def keep(runs: Sequence[Run]) -> Sequence[Run]:
             return [run for run in runs if await may_read(run)]
@@ -257,8 +241,7 @@ class Runs:
             max_matches = 1 if is_unique else MAX_AMBIGUOUS_MATCHES
             ids, is_complete = await self._store.runs.find_by_suffix(text, limit=max_matches, seconds=MAX_FIND_SECONDS)
             is_conclusive = is_complete or (is_unique and bool(ids))
-        candidates = await self._store.runs.get_each(ids)
-        matches = [run.id for run in candidates if isinstance(run, Run) and await self._guard.may_read(run)]
+        matches = [run.id for run in await self._store.runs.get_existing(ids) if await self._guard.may_read(run)]
         if len(matches) > 1:
             raise InvalidOption(f"Several run IDs match {text}: {', '.join(matches)}. Provide the full ID.")
         if not is_conclusive:
@@ -398,9 +381,8 @@ class Runs:
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
         groups = list(batched(descendants, MAX_PAGE_SIZE))
         for group in groups if self._guard.is_enabled else ():
-            for child in await self._store.runs.get_each(group):
-                if isinstance(child, Run):
-                    await self._guard.require_on("cancel", child)
+            for child in await self._store.runs.get_existing(group):
+                await self._guard.require_on("cancel", child)
         run = (await self._cancel([before.id], reason, force=force, single=True)).get(before.id)
         if isinstance(run, Run):
             await self._audit.record_for_run(run, "cancel", " by force" if force else "", reason=reason)
@@ -447,8 +429,7 @@ class Runs:
                 call the method again to finish.
         """
         check_strings(reason=reason)
-        unfinished = frozenset(RunState) - TERMINAL
-        plan = build_plan(options, possible=unfinished | {RunState.DEAD_LETTERED}, default=unfinished)
+        plan = build_plan(options, possible=UNFINISHED | {RunState.DEAD_LETTERED}, default=UNFINISHED)
 
         async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
             changed = await self._cancel(run_ids, reason, force=force)
@@ -542,7 +523,7 @@ class Runs:
         envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.traceparent))
         if self._guard.is_enabled:
             await self._guard.require_on("replay", await self._store.runs.get(run_id), envelope)
-        new_id = (await self._accept(envelope)).run_id
+        new_id = (await self._pipeline.accept(envelope, is_replay=True)).run_id
         target = f"run {run_id} of {original.job}, as run {new_id}" + ("" if payload is None else " with a new payload")
         await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=original.tenant)
         return new_id
@@ -805,9 +786,8 @@ class Runs:
                 except (InvalidOption, RunNotFound) as error:
                     results[run.id] = error
             run_ids = [run.id for run in group if run.id not in results]
-            for run_id, result in zip(
-                run_ids, await self._store.runs.reschedule_many(run_ids, due, principal_name()), strict=True
-            ):
+            changed = await self._store.runs.reschedule_many(run_ids, due, principal_name())
+            for run_id, result in zip(run_ids, changed, strict=True):
                 results[run_id] = result if isinstance(result, Exception) else result is not None
                 if isinstance(result, Run):
                     self._events.run_changed("rescheduled", result, by=principal_name())
@@ -1114,29 +1094,23 @@ class Runs:
         where = build_filter({"state": state, "job": job, "queue": queue, "tenant": tenant})
         return Tail(self._services, where=where, on_skipped=on_skipped).changes(to_utc("since", since))
 
-    def handle(self, run_id: str, job: str, *, existing: bool = False) -> RunHandle[Any]:
+    def handle(self, run_id: str, job: str) -> RunHandle[Any]:
         """Create a handle for a run without accessing the store.
 
         Args:
             run_id: The ID of the run.
             job: The name of the run's job.
-            existing: The value of the handle's `existing` attribute.
 
         Returns:
             The handle. Its result is decoded to the job's return type if the job is
             registered in this process, and is plain JSON otherwise.
         """
-        return RunHandle(run_id, job=job, decode=self._registry.decoder(job), runs=self, existing=existing)
+        return RunHandle(run_id, job=job, decode=self._registry.decoder(job), runs=self)
 
     async def _check_allowed(self, action: Action, run_id: str) -> None:
         """Raise `PolicyDenied` unless the policy allows the action on the run."""
         if self._guard.is_enabled:
             await self._guard.require_on(action, await self._store.runs.get(run_id))
-
-
-async def dispatch_replay(runs: Runs, run_id: str, *, reason: str | None, payload: Any = None) -> str:
-    """Replay a run and return the new run's ID, without the query that a handle needs."""
-    return await runs._replay_run(run_id, reason=reason, payload=payload)  # pyright: ignore[reportPrivateUsage]
 
 
 def _check_search_seconds(search_seconds: float | None) -> None:

@@ -6,12 +6,12 @@ import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
-from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import check_strings
-from actorjobs._engine.dispatch import DispatchPipeline, prepare_envelope
-from actorjobs._engine.services import Services
+from actorjobs._admin.runs import Runs
+from actorjobs._engine.dispatch import prepare_envelope
 from actorjobs._jobs.declare.schedule import Schedule, schedule_meta
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.transaction import Transaction, resolve_transaction
@@ -19,10 +19,6 @@ from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
 from actorjobs._worker.scheduler import report_missed_ticks
 from actorjobs.errors import InvalidOption, UnknownSchedule
-
-
-class MakeHandle(Protocol):
-    def __call__(self, run_id: str, job: str) -> RunHandle[Any]: ...
 
 
 class Schedules:
@@ -38,17 +34,14 @@ class Schedules:
         ```
     """
 
-    def __init__(
-        self, services: Services, audit: AuditWriter, *, pipeline: DispatchPipeline, handle: MakeHandle
-    ) -> None:
+    def __init__(self, context: AdminContext, runs: Runs) -> None:
+        services = context.services
         self._services = services
-        self._audit = audit
+        self._audit = context.audit
         self._store = services.store
         self._guard = services.guard
-        self._clock = services.clock
-        self._registry = services.registry
-        self._pipeline = pipeline
-        self._handle = handle
+        self._pipeline = context.pipeline
+        self._runs = runs
 
     async def _declare(self, schedules: Sequence[Schedule]) -> Declaration:
         """Store the schedules that the application declares in code, at worker startup."""
@@ -58,7 +51,7 @@ class Schedules:
 
     def _prepare(self, schedule: Schedule) -> Schedule:
         schedule = copy.copy(schedule)
-        schedule.envelope = prepare_envelope(schedule.envelope, self._registry)
+        schedule.envelope = prepare_envelope(schedule.envelope, self._services.registry)
         return schedule
 
     async def put(self, schedule: Schedule, *, tx: Transaction | None = None) -> ScheduleInfo:
@@ -209,10 +202,10 @@ class Schedules:
             PolicyDenied: The policy denies the `enqueue` action.
         """
         envelope = await self._store.schedules.envelope(name)
-        meta = {**envelope.meta, **schedule_meta(name, self._clock.now())}
+        meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
         accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )
         await self._store.schedules.record_run(name, accepted.run_id)
-        return self._handle(accepted.run_id, envelope.job)
+        return self._runs.handle(accepted.run_id, envelope.job)

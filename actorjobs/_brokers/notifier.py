@@ -19,7 +19,6 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol
 
-from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import Claim, NextAttempt
 from actorjobs._store.records import SOON_SECONDS, Notification, PollResult
@@ -57,6 +56,28 @@ POLICY_ADVICE = (
     "queue depth does not work. Exempt the actorjobs queues from the policy, or scale on the admin API or the "
     "actorjobs.queue.depth metric."
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerDepth:
+    """The numbers of ready messages and of consumers in one of the broker's queues."""
+
+    messages: int
+    consumers: int
+
+    def count_unrecorded(self, *, ready: int, running: int) -> int:
+        """Estimate how many of the messages are published jobs without a run.
+
+        Args:
+            ready: The number of due runs in the store.
+            running: The number of running runs in the store.
+
+        Returns:
+            The number of messages that those runs do not account for. It includes stale
+            notifications, such as those of canceled runs.
+        """
+        # Without consumers, the messages of the running runs have been requeued.
+        return max(self.messages - ready - (0 if self.consumers else running), 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -455,3 +476,26 @@ class Notifier:
             BrokerUnavailable: The broker is unreachable.
         """
         return None
+
+
+class InProcessNotifier(Notifier):
+    """A notifier that neither polls nor communicates with other processes.
+
+    A virtual clock implies a single process. Every delay gets its own timer instead of
+    being found by a poll, so advancing the clock through idle time costs nothing.
+    """
+
+    def __init__(self, *, store: Store, clock: Clock, random: Random) -> None:
+        super().__init__(store=store, clock=clock, random=random)
+        self._poll_seconds = math.inf
+        self._notify_via_store = False
+
+    async def _listen_to_store(self) -> None:
+        pass
+
+    def record_poll(self, result: PollResult, *, for_all: bool = False) -> None:
+        self._last_poll = result
+
+    async def wait(self, queue: str, timeout: float | None, *, is_drained: bool) -> None:
+        if timeout != 0:  # Even the shortest timer would require the clock to advance again.
+            await super().wait(queue, timeout, is_drained=is_drained)

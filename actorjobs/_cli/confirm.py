@@ -4,68 +4,57 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import typer
 
 from actorjobs._admin.bulk import BulkResult, OnProgress
-from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
+from actorjobs._admin.operators.bulk_operations import ACTIONS
+from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.selection import Selection
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.run import Run, RunState, describe_state
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 
-ChangeOne = Callable[..., Awaitable[Run | None]]
-"""An action on one run, such as `Runs.cancel`. Returns `None` if it deletes the run."""
-ChangeMany = Callable[..., Awaitable[BulkResult]]
-"""A bulk action, such as `Runs.cancel_many`."""
 
-
-async def change(
-    runtime: Runtime,
-    action: str,
-    selection: Selection,
-    change_one: ChangeOne,
-    change_many: ChangeMany,
-    as_json: bool,
-    **options: Any,
-) -> None:
+async def change(runtime: Runtime, action: str, selection: Selection, as_json: bool, **options: Any) -> None:
     """Apply an action to the selected runs, and exit with status 1 if any fail."""
     if selection.run_id is None:
-        result = await _change_many(runtime, action, selection, change_many, as_json, options)
+        result = await _change_many(runtime, action, selection, as_json, options)
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
     run_id = await runtime.runs.find(selection.run_id)
-    run = await change_one(runtime.runs, run_id, **options)
+    changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
+    run = await changed.run() if isinstance(changed, RunHandle) else changed
     if run is not None:
         compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
         [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
         _print_change(action, run, as_json, compensates=compensates)
-    elif as_json:
-        print_json({"deleted": run_id})
     else:
-        print_line(f"Deleted run {run_id}.")
+        print_result({"deleted": run_id}, f"Deleted run {run_id}.", as_json)
 
 
 async def _change_many(
-    runtime: Runtime, action: str, selection: Selection, change_many: ChangeMany, as_json: bool, options: dict[str, Any]
+    runtime: Runtime, action: str, selection: Selection, as_json: bool, options: dict[str, Any]
 ) -> BulkResult:
-    options = selection.bulk_options() | options
+    change_many = partial(ACTIONS[action].apply_to_many, runtime.runs, **selection.bulk_options() | options)
     if selection.dry_run or not selection.yes:
-        preview = await change_many(runtime.runs, **options, dry_run=True)
+        preview = await change_many(dry_run=True)
         prompt = f"{action.capitalize()} {plural(preview.matched, 'run')}?"
         if selection.dry_run or not preview.matched:
             return preview
         if _allows_compensation(action, options):
-            durable = await change_many(runtime.runs, **options, has_journal=True, dry_run=True)
+            durable = await change_many(has_journal=True, dry_run=True)
             if durable.matched:
                 print_error("Durable runs that have started will compensate before they are canceled.")
         if not confirm(prompt):
             return preview
     with show_progress(action, as_json) as on_progress:
-        return await change_many(runtime.runs, **options, on_progress=on_progress)
+        return await change_many(on_progress=on_progress)
 
 
 def confirm(prompt: str, *, abort: bool = False) -> bool:

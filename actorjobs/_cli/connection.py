@@ -28,6 +28,7 @@ AppArgument = Annotated[
 AppOption = Annotated[
     str | None, typer.Option("--app", help="The runtime, as module:attribute. Default: ACTORJOBS_APP, if set.")
 ]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text, also for errors.")]
 
 

@@ -82,6 +82,14 @@ def print_line(text: str) -> None:
     console().print(cell(text), soft_wrap=True)
 
 
+def print_result(value: Any, text: str, as_json: bool) -> None:
+    """Print a command's result, either `value` as JSON or a line of `text`."""
+    if as_json:
+        print_json(value)
+    else:
+        print_line(text)
+
+
 def print_error(text: str) -> None:
     """Print a line to standard error."""
     from rich.console import Console

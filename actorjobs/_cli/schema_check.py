@@ -37,11 +37,7 @@ async def find_outdated(settings: Settings) -> Outdated | None:
         return None
     async with connected_store(settings) as store:
         # Reading a missing file would create it.
-        version = await store.schema_version() if _exists(path) else None
+        version = await store.schema_version() if os.path.exists(path) else None  # noqa: ASYNC240
     if version == HEAD or (version is not None and version not in REVISIONS):
         return None
     return Outdated(url=redact_store_url(settings.store_url), version=version)
-
-
-def _exists(path: str) -> bool:
-    return os.path.exists(path)

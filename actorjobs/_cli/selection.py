@@ -12,8 +12,10 @@ from typing import Annotated, Any
 import typer
 
 from actorjobs._admin.filters import parse_rate, parse_time
+from actorjobs._cli.connection import Yes
 from actorjobs.errors import InvalidOption
 
+BulkRate = Annotated[float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum rate of changes.")]
 State = Annotated[list[str] | None, typer.Option(help="Only runs in this state. Repeatable.")]
 Job = Annotated[str | None, typer.Option(help="Only runs of this job. Use 'mail*' to match a prefix.")]
 Queue = Annotated[str | None, typer.Option(help="Only runs on this queue.")]
@@ -81,11 +83,9 @@ class Selection(Filter):
     ] = None
     everything: Annotated[bool, typer.Option("--all", help="Select all eligible runs, without a filter.")] = False
     limit: Annotated[int | None, typer.Option(min=1, help="Select at most this many runs, oldest first.")] = None
-    rate: Annotated[
-        float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum rate of changes.")
-    ] = None
+    rate: BulkRate = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the selected runs.")] = False
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False
+    yes: Yes = False
 
     def __post_init__(self) -> None:
         criteria = self.criteria()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from typing import Any, TextIO, cast
 
 
@@ -44,11 +44,9 @@ class _Stream:
 @contextmanager
 def checked_stdout() -> Generator[None]:
     """Raise `OutputFailed` if a write to standard output fails inside the block."""
-    stdout = sys.stdout
-    stream = _Stream(stdout)
-    sys.stdout = cast("TextIO", stream)
+    stream = _Stream(sys.stdout)
     try:
-        yield
+        with redirect_stdout(cast("TextIO", stream)):
+            yield
     finally:
-        sys.stdout = stdout
         stream.flush()

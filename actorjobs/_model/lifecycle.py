@@ -46,6 +46,8 @@ TABLE: dict[tuple[RunState, Transition], RunState] = {
 
 WAITING = frozenset({S.SCHEDULED, S.QUEUED, S.RETRYING})
 TERMINAL = frozenset({S.SUCCEEDED, S.DEAD_LETTERED, S.CANCELED, S.EXPIRED})
+UNFINISHED = frozenset(RunState) - TERMINAL
+"""The states of waiting and running runs."""
 REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.REOPEN)
 
 RESULT_REJECTED = "result rejected"

@@ -6,7 +6,7 @@ from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.services import Services
-from actorjobs._model.run import Envelope, Run, parse_batch_id
+from actorjobs._model.run import Envelope, parse_batch_id
 
 
 def new_authorizer(services: Services) -> Authorizer | None:
@@ -21,9 +21,8 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
     await guard.enqueue(envelope)
     ids = [dependency.id for dependency in envelope.after]
     if ids:
-        for run in await store.runs.get_each(ids):
-            if isinstance(run, Run):
-                await guard.require_on("read", run)
+        for run in await store.runs.get_existing(ids):
+            await guard.require_on("read", run)
     if envelope.batch is not None:
         ids.append(parse_batch_id(envelope.batch))
     if ids:

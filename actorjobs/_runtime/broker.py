@@ -50,8 +50,7 @@ class OpenTopology:
 
     def describe(self) -> list[str]:
         """Return a one-line description of each resource."""
-        groups = [self._topology.shared(), *map(self._topology.queue, self.queues)]
-        return [self._rabbitmq.describe_resource(resource) for group in groups for resource in group]
+        return [self._rabbitmq.describe_resource(resource) for resource in self._topology.resources(self.queues)]
 
     async def apply(self) -> None:
         """Declare the missing resources.
@@ -120,23 +119,14 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         InvalidOption: The broker URL is invalid, or the driver is not installed.
     """
     if settings.broker_url == EMBEDDED:
-        from actorjobs._brokers.in_process import InProcessNotifier
-        from actorjobs._brokers.notifier import Notifier
+        from actorjobs._brokers.notifier import InProcessNotifier, Notifier
 
         notifier_type = InProcessNotifier if clock.is_virtual else Notifier
         return notifier_type(store=store, clock=clock, random=random)
-    rabbitmq = _import_rabbitmq(settings)
+    _import_rabbitmq(settings)  # This reports a missing driver.
     from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 
-    return RabbitNotifier(
-        url=rabbitmq.parse_broker_url(settings.broker_url),
-        namespace=settings.namespace,
-        store=store,
-        clock=clock,
-        random=random,
-        declare_missing=settings.broker_declare,
-        on_mismatch=settings.broker_on_mismatch,
-    )
+    return RabbitNotifier(settings, store=store, clock=clock, random=random)
 
 
 def new_job_publisher(settings: Settings) -> JobPublisher:

@@ -44,7 +44,7 @@ from actorjobs.telemetry._metrics.instruments import get_meters
 from actorjobs.telemetry._metrics.runs import RunMetrics
 
 if TYPE_CHECKING:
-    from actorjobs._admin.api import AdminApi
+    from actorjobs._admin.context import AdminContext
     from actorjobs._store.durable.inbox import Delivery, Message
 
 T = TypeVar("T")
@@ -90,10 +90,10 @@ class FrameworkClient(Client):
         self.pipeline = _Pipeline(self, metrics, wait)
         self._needs_loop = bool(wait or options.guard.is_enabled or options.hooks.dispatch_middleware)
 
-    def _new_admin_api(self) -> AdminApi:
-        from actorjobs._admin.api import AdminApi
+    def _new_admin_context(self) -> AdminContext:
+        from actorjobs._admin.context import AdminContext
 
-        return AdminApi(
+        return AdminContext(
             self.services,
             _AuditWriter(self),
             _Results(self),

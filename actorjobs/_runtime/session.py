@@ -57,6 +57,7 @@ from actorjobs.telemetry._tracing.tracer import open_tracing
 
 if TYPE_CHECKING:
     from actorjobs._admin.api import AdminApi
+    from actorjobs._admin.context import AdminContext
     from actorjobs._engine.executor import Executor
     from actorjobs._isolation.parent.runner import ChildProcessRunner
     from actorjobs._runtime.metrics import RuntimeMetrics
@@ -190,10 +191,12 @@ class Client(ABC):
     @cached_property
     def admin(self) -> AdminApi:
         """The admin API, which is imported on first use."""
-        return self._new_admin_api()
+        from actorjobs._admin.api import AdminApi
+
+        return AdminApi(self._new_admin_context())
 
     @abstractmethod
-    def _new_admin_api(self) -> AdminApi: ...
+    def _new_admin_context(self) -> AdminContext: ...
 
 
 class RuntimeSession(Client):
@@ -283,11 +286,11 @@ class RuntimeSession(Client):
 
         return JournalWriter(self.store, self._writer, self._resolver)
 
-    def _new_admin_api(self) -> AdminApi:
-        from actorjobs._admin.api import AdminApi
+    def _new_admin_context(self) -> AdminContext:
         from actorjobs._admin.audit import AuditWriter
+        from actorjobs._admin.context import AdminContext
 
-        return AdminApi(
+        return AdminContext(
             self.services,
             AuditWriter(self.services),
             self._results,
@@ -479,11 +482,8 @@ def _find_blocking_run(executor: Executor, variables: Context | None, task_name:
 def get_dispatch_wait(settings: Settings) -> DispatchWait | None:
     """Return the limits on retrying a dispatch, or `None` if it is not retried."""
     retentions = [seconds for seconds in retention_by_state(settings).values() if seconds is not None]
-    return (
-        DispatchWait(settings.dispatch_timeout, min(retentions, default=math.inf))
-        if settings.dispatch_timeout
-        else None
-    )
+    timeout = settings.dispatch_timeout
+    return DispatchWait(timeout, min(retentions, default=math.inf)) if timeout else None
 
 
 def retention_by_state(settings: Settings) -> dict[RunState, float | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import operator
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -190,7 +191,6 @@ class Dashboard:
             )
         if trace_url is not None and "{trace_id}" not in trace_url:
             raise InvalidOption("trace_url must contain {trace_id}, as in https://traces.example.com/trace/{trace_id}.")
-        self._runtime = runtime
         self._authorizers = authorizers
         tokens = [authorizer for authorizer in authorizers if isinstance(authorizer, Tokens)]
         if len(tokens) > 1:
@@ -199,28 +199,27 @@ class Dashboard:
         self._sessions = Sessions(runtime, tokens[0], timedelta(seconds=self._lifetime)) if tokens else None
         self._login_throttle = LoginThrottle(runtime)
         self._login_url = login_url
-        self._name = name
-        self._environment = environment
-        self._trace_url = trace_url
-        self._state: AppState | None = None
+        query_cache = QueryCache()
+        self._state = AppState(
+            cache=query_cache,
+            runtime=runtime,
+            templates=_load_templates(),
+            redactors=RedactorRegistry(get_definitions(runtime)),
+            change_feed=ChangeFeed(runtime, query_cache.invalidate_fresh),
+            name=name,
+            environment=environment,
+            trace_url=trace_url,
+        )
         routes: list[BaseRoute] = [
             Mount("/static", _StaticFiles(directory=DIRECTORY / "static")),
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
             Route("/live", self._wrap_page("/live", self._stream_changes)),
-            *(
-                Route(path, self._wrap_page(path, handler), methods=list(methods))
-                for path, (handler, methods) in PAGES.items()
-            ),
-            *(
-                Route(
-                    api.PREFIX + endpoint.path,
-                    self._wrap_endpoint(endpoint),
-                    methods=[endpoint.method],
-                )
-                for endpoint in api.ENDPOINTS
-            ),
         ]
+        for path, (handler, methods) in PAGES.items():
+            routes.append(Route(path, self._wrap_page(path, handler), methods=list(methods)))
+        for endpoint in api.ENDPOINTS:
+            routes.append(Route(api.PREFIX + endpoint.path, self._wrap_endpoint(endpoint), methods=[endpoint.method]))
         self._app: ASGIApp = Starlette(
             routes=routes,
             exception_handlers={
@@ -257,38 +256,20 @@ class Dashboard:
         Call this when the server starts to shut down, so that it does not wait for the
         streams. The pages reconnect automatically.
         """
-        if self._state is not None:
-            self._state.change_feed.is_closed = True
-
-    def _get_state(self) -> AppState:
-        """Return the shared state, created on first use because it needs the event loop."""
-        if self._state is None:
-            query_cache = QueryCache()
-            self._state = AppState(
-                cache=query_cache,
-                runtime=self._runtime,
-                templates=_load_templates(),
-                redactors=RedactorRegistry(get_definitions(self._runtime)),
-                change_feed=ChangeFeed(self._runtime, query_cache.invalidate_fresh),
-                name=self._name,
-                environment=self._environment,
-                trace_url=self._trace_url,
-            )
-        return self._state
+        self._state.change_feed.is_closed = True
 
     async def _authenticate(self, request: Request, via: Via) -> RequestContext | None:
         """Return the context of a request, or `None` if it is not authenticated."""
-        state = self._get_state()
         has_token = parse_bearer_token(request) is not None
         # A dashboard session takes precedence over a login to the host application.
         if self._sessions is not None and not has_token:
             user = await self._sessions.get_user(request)
             if user:
-                return RequestContext(state=state, request=request, user=user, has_session=True)
+                return RequestContext(state=self._state, request=request, user=user, has_session=True)
         for authorizer in self._authorizers:
             user = await resolve_user(authorizer, request)
             if user is not None:
-                return RequestContext(state=state, request=request, user=user)
+                return RequestContext(state=self._state, request=request, user=user)
         if has_token:
             await self._login_throttle.throttle(request, via)
         return None
@@ -359,10 +340,9 @@ class Dashboard:
             with suppress(ValueError):  # The header may be malformed.
                 next_path = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(page_url)[2:])))
         next_path = next_path or f"{root}/"
-        state = self._get_state()
-        html = state.templates.get_template("signin.html").render(
-            dashboard=state,
-            url=partial(_join_path, root),
+        html = self._state.templates.get_template("signin.html").render(
+            dashboard=self._state,
+            url=partial(operator.add, root),
             next_path=next_path,
             invalid_token=invalid_token,
             write_rejected=write_rejected,
@@ -459,10 +439,6 @@ def _handle_disconnect(request: Request, _error: Exception) -> Response:
     """Log a warning instead of a traceback when a client disconnects mid-request."""
     logger.warning("Request to %a was aborted before its body was complete. Nothing changed.", request.url.path[:200])
     return PlainTextResponse("The request was aborted.", 400)
-
-
-def _join_path(root: str, path: str) -> str:
-    return root + path
 
 
 @cache

@@ -98,10 +98,10 @@ class Queries:
         scope = self._scope
         return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.restrict()))
 
-    async def examples(self, groups: Sequence[ErrorGroup]) -> list[Run]:
+    async def examples(self, groups: Sequence[ErrorGroup]) -> Sequence[Run]:
         """Return the example runs of the user's error groups, without large values."""
-        load = partial(self._store.runs.get_each, [group.example for group in groups], omit_large=True)
-        return [run for run in await self._cache.fresh(f"examples {self._scope}", load) if isinstance(run, Run)]
+        load = partial(self._store.runs.get_existing, [group.example for group in groups], omit_large=True)
+        return await self._cache.fresh(f"examples {self._scope}", load)
 
     async def last_day_stats(self) -> Sequence[AttemptStats]:
         """Return the last day's attempt counts by hour, queue and job."""
@@ -159,8 +159,7 @@ class Queries:
         runs = self._store.runs
         ids = await runs.list_unfinished_descendants(run.id)
         for page in batched(ids, MAX_PAGE_SIZE):
-            group = await runs.get_each(page)
-            if any(isinstance(child, Run) and not scope.contains(child) for child in group):
+            if not all(map(scope.contains, await runs.get_existing(page))):
                 raise scope.denied_error()
 
     async def dispatched_by(self, run: Run) -> str | None:

@@ -26,6 +26,12 @@ from actorjobs.errors import (
 MAX_BODY_BYTES: Final = 2_000_000
 MAX_FORM_FIELDS: Final = 2000
 MAX_DIGITS: Final = 15
+
+
+class TooLarge(InvalidOption):
+    """The request body exceeds a size limit."""
+
+
 ERROR_STATUSES: Final[Mapping[type[ActorJobsError], int]] = {
     RunNotFound: 404,
     UnknownJob: 404,
@@ -35,20 +41,15 @@ ERROR_STATUSES: Final[Mapping[type[ActorJobsError], int]] = {
     RunStateConflict: 409,
     DuplicateRun: 409,
     IdempotencyConflict: 409,
+    TooLarge: 413,
     StoreUnavailable: 503,
     NoRuntime: 503,
 }
 """The HTTP status per error class. Any other error is a client error (422)."""
 
 
-class TooLarge(InvalidOption):
-    """The request body exceeds a size limit."""
-
-
 def http_status(error: ActorJobsError) -> int:
     """Return the HTTP status for an error."""
-    if isinstance(error, TooLarge):
-        return 413
     return next((status for error_class, status in ERROR_STATUSES.items() if isinstance(error, error_class)), 422)
 
 

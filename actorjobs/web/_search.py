@@ -21,25 +21,11 @@ from actorjobs.web._state import AppState
 
 FIRST_SEARCH_SECONDS: Final = 0.1
 """The time limit for the first page of a search. Later pages may take longer."""
-FILTERS: Final = {
-    "state": "state",
-    "job": "job",
-    "queue": "queue",
-    "tenant": "tenant",
-    "tag": "tag",
-    "worker": "worker",
-    "error": "error",
-    "key": "idempotency_key",
-    "since": "since",
-    "until": "until",
-    "finished": "finished_since",
-    "parent": "parent",
-    "batch": "batch",
-    "replayed": "replayed",
-}
+_PLAIN_FILTERS = ("state", "job", "queue", "tenant", "tag", "worker", "error", "parent", "batch", "replayed")
+_TIME_FILTERS: Final = {"since": "since", "until": "until", "finished": "finished_since"}
+FILTERS: Final = {name: name for name in _PLAIN_FILTERS} | _TIME_FILTERS | {"key": "idempotency_key"}
 """The `runs.list` criterion for each filter name."""
 STATE_ALIASES: Final = {"failed": "dead_lettered", "dead": "dead_lettered", "waiting": "queued"}
-_TIME_FILTERS: Final = ("since", "until", "finished")
 _PAYLOAD_PREFIX: Final = "payload."
 _SMART_QUOTES: Final = str.maketrans(dict.fromkeys("\u201c\u201d\u201e", '"'))
 """The typographic quotes that phone keyboards substitute for straight quotes."""

@@ -20,7 +20,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from actorjobs._brokers.in_process import InProcessNotifier
+from actorjobs._brokers.notifier import InProcessNotifier
 from actorjobs._engine.fetcher import Fetcher, Load
 from actorjobs._engine.poison import TURN_SECONDS, PoisonCandidates
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttempt, Settlement

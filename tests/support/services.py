@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from actorjobs._brokers.in_process import InProcessNotifier
-from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.notifier import InProcessNotifier, Notifier
 from actorjobs._engine.events import Events
 from actorjobs._engine.services import Services
 from actorjobs._jobs.middleware import Hooks

@@ -7,7 +7,7 @@ and expiry as a worker's maintenance tasks.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias
@@ -98,7 +98,7 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: P
     Raises:
         StoreUnavailable: The store is unreachable.
     """
-    checks: Mapping[str, Callable[[Store], Awaitable[list[Finding]]]] = {
+    checks: Mapping[str, Callable[[Store], AsyncIterator[Finding]]] = {
         "clock": _check_clock,
         "file": _check_file,
         "server": _check_server,
@@ -119,7 +119,7 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: P
     findings: list[Finding] = []
     for name, check in checks.items():
         try:
-            findings += await check(store)
+            findings += [finding async for finding in check(store)]
         except StoreUnavailable:
             raise
         except Exception as error:
@@ -127,30 +127,32 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: P
     return findings
 
 
-async def _check_retention(store: Store, retention: Periods) -> list[Finding]:
+def _level(*, error: bool, warning: bool) -> Level:
+    if error:
+        return "error"
+    return "warning" if warning else "ok"
+
+
+async def _check_retention(store: Store, retention: Periods) -> AsyncIterator[Finding]:
     # The leader deletes the runs, and its settings may differ from those of this process.
     workers = sorted(await store.workers.list(), key=lambda worker: worker.is_dead)
     if periods := next((worker.metadata.retention for worker in workers if worker.metadata), None):
         retention = {state: periods.get(state) for state in retention}
     seconds = await store.retention.overdue(retention)
     if seconds <= OVERDUE_RETENTION_SECONDS:
-        return [Finding("retention", "ok", "old runs are deleted on time")]
+        yield Finding("retention", "ok", "old runs are deleted on time")
+        return
     advice = "The oldest active worker deletes old runs. Start one, or check its log and the load on the database."
-    return [
-        Finding("retention", "warning", f"the deletion of old runs is overdue by {format_duration(seconds)}", advice)
-    ]
+    yield Finding("retention", "warning", f"the deletion of old runs is overdue by {format_duration(seconds)}", advice)
 
 
-async def _check_indexes(store: Store) -> list[Finding]:
+async def _check_indexes(store: Store) -> AsyncIterator[Finding]:
     advice = "Run `actorjobs db upgrade`, which builds missing indexes."
-    return [
-        Finding("indexes", "warning", f"{name} is missing or unfinished, so some queries are slow", advice)
-        for name in await store.missing_indexes()
-    ]
+    for name in await store.missing_indexes():
+        yield Finding("indexes", "warning", f"{name} is missing or unfinished, so some queries are slow", advice)
 
 
-async def _check_encryption(store: Store) -> list[Finding]:
-    findings: list[Finding] = []
+async def _check_encryption(store: Store) -> AsyncIterator[Finding]:
     name = EncryptionKeyMissing.__name__
     postponed = await store.runs.list(
         RunFilter(state=(RunState.SCHEDULED,), search=name), limit=MAX_SHOWN, cursor=None, seconds=0.1
@@ -159,71 +161,56 @@ async def _check_encryption(store: Store) -> list[Finding]:
     if waiting:
         message = f"runs such as {waiting[0].id} are postponed because a worker lacks their encryption key"
         advice = "Configure all keys on every worker. The worker's log names the missing key."
-        findings.append(Finding("encryption", "error", message, advice))
+        yield Finding("encryption", "error", message, advice)
     if store.cipher.keys is not None and (jobs := await store.runs.recent_unencrypted_jobs()):
         advice = "Configure the keys in every process that dispatches, then run `actorjobs keys rotate`."
-        findings.append(
-            Finding("encryption", "warning", f"new runs of {', '.join(jobs[:MAX_SHOWN])} are not encrypted", advice)
-        )
-    return findings
+        yield Finding("encryption", "warning", f"new runs of {', '.join(jobs[:MAX_SHOWN])} are not encrypted", advice)
 
 
-async def _check_clock(store: Store) -> list[Finding]:
+async def _check_clock(store: Store) -> AsyncIterator[Finding]:
     before = datetime.now(UTC)
     database_time = await store.now()
     host_time = before + (datetime.now(UTC) - before) / 2
     skew = abs((database_time - host_time).total_seconds())
-    level: Level = "ok"
-    if skew > CLOCK_ERROR_SECONDS:
-        level = "error"
-    elif skew > CLOCK_WARNING_SECONDS:
-        level = "warning"
+    level = _level(error=skew > CLOCK_ERROR_SECONDS, warning=skew > CLOCK_WARNING_SECONDS)
     advice = "" if level == "ok" else "Synchronize both clocks with NTP. run_at= and since= use this host's clock."
-    return [Finding("clock", level, f"this host and the database are {skew:.2f} s apart", advice)]
+    yield Finding("clock", level, f"this host and the database are {skew:.2f} s apart", advice)
 
 
-async def _check_file(store: Store) -> list[Finding]:
+async def _check_file(store: Store) -> AsyncIterator[Finding]:
     info = await store.file_info()
     if info is None:
-        return []
+        return
     is_healthy = info.journal_mode == "wal" and info.is_durable and info.is_writable
     message = f"{info.path}: {_format_bytes(info.size)}, journal {info.journal_mode}, "
     message += f"{'durable' if info.is_durable else 'not durable'}, {'' if info.is_writable else 'not '}writable"
     advice = "" if info.is_writable else "Give this user write access to the file and its directory."
-    findings = [Finding("file", "ok" if is_healthy else "error", message, advice)]
-    level: Level = "ok"
-    if info.free < CRITICAL_DISK_BYTES:
-        level = "error"
-    elif info.free < LOW_DISK_BYTES:
-        level = "warning"
+    yield Finding("file", "ok" if is_healthy else "error", message, advice)
+    level = _level(error=info.free < CRITICAL_DISK_BYTES, warning=info.free < LOW_DISK_BYTES)
     advice = "" if level == "ok" else "Free up disk space, or shorten retention with the ACTORJOBS_KEEP_* settings."
-    findings.append(Finding("disk", level, f"{_format_bytes(info.free)} free", advice))
+    yield Finding("disk", level, f"{_format_bytes(info.free)} free", advice)
     if info.is_on_network:
-        findings.append(
-            Finding("file", "error", f"on a network file system ({info.file_system})", "Move the file to a local disk.")
-        )
-    return findings
+        message = f"on a network file system ({info.file_system})"
+        yield Finding("file", "error", message, "Move the file to a local disk.")
 
 
-async def _check_server(store: Store) -> list[Finding]:
+async def _check_server(store: Store) -> AsyncIterator[Finding]:
     info = await store.server_info()
     if info is None:
-        return []
+        return
     workers = await store.workers.list()
     pool_sizes = [worker.metadata.connections for worker in workers if worker.metadata and not worker.is_dead]
     message = f"{info.connections} of {info.max_connections} {info.name} connections in use"
     message += f"; active workers need {sum(pool_sizes)} at full load" if pool_sizes else ""
     is_healthy = max(info.connections / CONNECTION_WARNING_RATIO, sum(pool_sizes)) <= info.max_connections
     advice = "" if is_healthy else "Raise the server's max_connections, or run fewer workers with higher concurrency."
-    findings = [Finding("connections", "ok" if is_healthy else "warning", message, advice)]
+    yield Finding("connections", "ok" if is_healthy else "warning", message, advice)
     mode, failover, advice = info.replication
-    findings.append(Finding("replication", "warning" if advice else "ok", f"{mode}; {failover}", advice))
+    yield Finding("replication", "warning" if advice else "ok", f"{mode}; {failover}", advice)
     if info.stale_sequences:
         names = ", ".join(info.stale_sequences)
         message = f"inserts fail because sequences lag behind their tables (typical after logical replication): {names}"
-        findings.append(
-            Finding("sequences", "error", message, f"As the owner of the tables, run: {info.sequence_repair}")
-        )
+        yield Finding("sequences", "error", message, f"As the owner of the tables, run: {info.sequence_repair}")
     old = [
         blocker
         for blocker in info.old_transactions
@@ -232,15 +219,14 @@ async def _check_server(store: Store) -> list[Finding]:
     for blocker in old[:MAX_SHOWN]:
         age = "" if blocker.seconds is None else f", open for {format_duration(blocker.seconds)}"
         message = f"{info.name} must keep dead rows for {blocker.description}{age}, which slows down all queues"
-        findings.append(Finding("old transaction", "warning", message, f"If it is no longer needed: {blocker.remedy}"))
+        yield Finding("old transaction", "warning", message, f"If it is no longer needed: {blocker.remedy}")
     for blocker in info.lock_holders[:MAX_SHOWN]:
         duration = format_duration(blocker.seconds or 0)
         message = f"{blocker.description}, open for {duration}, holds locks that can block runs and schedules"
-        findings.append(Finding("locks", "warning", message, f"If its process is stuck: {blocker.remedy}"))
-    return findings
+        yield Finding("locks", "warning", message, f"If its process is stuck: {blocker.remedy}")
 
 
-async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> list[Finding]:
+async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> AsyncIterator[Finding]:
     workers = await store.workers.list()
     now = await store.now()
     active = [worker for worker in workers if not worker.is_dead]
@@ -251,74 +237,67 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> lis
     message = f"{len(active) - len(unresponsive)} active, {len(workers) - len(active)} declared dead in the last day"
     has_worker = len(active) > len(unresponsive)
     advice = "" if has_worker else "Start a worker with `actorjobs worker APP`."
-    findings = [Finding("workers", "ok" if has_worker else "warning", message, advice)]
+    yield Finding("workers", "ok" if has_worker else "warning", message, advice)
+    disabled = dict(startup_errors)
     for worker in active:
         metadata = worker.metadata or WorkerMetadata()
+        disabled.update(metadata.startup_errors)
         unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
         for component, error in {**metadata.errors, **unavailable}.items():
             advice = "See the worker's log. It recovers automatically once the cause is fixed."
             if not component.startswith(POLICY_COMPONENT):  # `diagnose_broker` reports these once per queue.
-                findings.append(Finding("workers", "error", f"{worker.id}: {component}: {error}", advice))
-    worker_errors = {
-        component: error
-        for worker in active
-        if worker.metadata
-        for component, error in worker.metadata.startup_errors.items()
-    }
-    for component, error in {**startup_errors, **worker_errors}.items():
+                yield Finding("workers", "error", f"{worker.id}: {component}: {error}", advice)
+    for component, error in disabled.items():
         advice = "Fix the error and restart the workers. Other jobs and schedules are not affected."
-        findings.append(Finding("workers", "error", f"{component} is disabled: {error}", advice))
+        yield Finding("workers", "error", f"{component} is disabled: {error}", advice)
     for worker in unresponsive:
         message = f"{worker.id} has sent no heartbeat for {_heartbeat_age(worker, now):.0f} s: "
         if worker in exited:
             advice = "Any active worker will rescue its runs. To rescue them now, use --repair."
-            findings.append(Finding("workers", "warning", message + "its process has exited", advice))
+            yield Finding("workers", "warning", message + "its process has exited", advice)
         else:
             message += "it has exited, has stalled, or cannot write to the store"
             advice = f"See its log. If process {worker.pid} is stuck, kill it so that its runs are rescued."
-            findings.append(Finding("workers", "error", message, advice))
-    return findings
+            yield Finding("workers", "error", message, advice)
 
 
 def _heartbeat_age(worker: WorkerInfo, now: datetime) -> float:
     return 0.0 if worker.last_heartbeat_at is None else (now - worker.last_heartbeat_at).total_seconds()
 
 
-async def _check_lost_runs(store: Store) -> list[Finding]:
+async def _check_lost_runs(store: Store) -> AsyncIterator[Finding]:
     lost = await store.attempts.lost(MAX_RUNS)
     if not lost:
-        return [Finding("lost runs", "ok", "no runs are claimed by dead workers")]
+        yield Finding("lost runs", "ok", "no runs are claimed by dead workers")
+        return
     count = f"{len(lost)}+ runs" if len(lost) == MAX_RUNS else plural(len(lost), "run")
     message = f"{count} claimed by dead workers (oldest: {lost[0].fence.run_id})"
-    return [Finding("lost runs", "error", message, "Start a worker or use --repair.")]
+    yield Finding("lost runs", "error", message, "Start a worker or use --repair.")
 
 
-async def _check_threads(store: Store) -> list[Finding]:
-    return [
-        Finding("threads", "warning", f"run {run_id} ({job}) on {worker.id} {HELD_BY_THREAD}", advise_release(run_id))
-        for worker in await load_workers(store, await store.now())
-        if worker.metadata is not None and not worker.is_dead
-        for run_id, job in worker.metadata.held_runs.items()
-    ][:MAX_SHOWN]
+async def _check_threads(store: Store) -> AsyncIterator[Finding]:
+    workers = [worker for worker in await load_workers(store, await store.now()) if not worker.is_dead]
+    held = [(worker.id, *run) for worker in workers if worker.metadata for run in worker.metadata.held_runs.items()]
+    for worker_id, run_id, job in held[:MAX_SHOWN]:
+        message = f"run {run_id} ({job}) on {worker_id} {HELD_BY_THREAD}"
+        yield Finding("threads", "warning", message, advise_release(run_id))
 
 
-async def _check_queues(store: Store) -> list[Finding]:
-    findings: list[Finding] = []
+async def _check_queues(store: Store) -> AsyncIterator[Finding]:
     for queue in await store.queues.list():
         runs = await store.runs.waiting(queue.name, MAX_RUNS) if queue.waiting else ()
         waiting = sorted(runs, key=lambda run: run.id)
         if waiting:
-            findings += _check_queue(
-                queue, waiting, await list_running(store, queue.name), await load_snapshot(store, waiting)
-            )
+            running = await list_running(store, queue.name)
+            for finding in _check_queue(queue, waiting, running, await load_snapshot(store, waiting)):
+                yield finding
         elif queue.is_paused:
-            findings.append(AlertFinding(f"queue {queue.name}", "warning", "paused", _advise_resume(queue)))
-    return findings
+            yield AlertFinding(f"queue {queue.name}", "warning", "paused", _advise_resume(queue))
 
 
 def _check_queue(
     queue: QueueInfo, waiting: Sequence[Run], running: Sequence[Run], snapshot: RunSnapshot
-) -> list[Finding]:
+) -> Iterator[Finding]:
     """Check one queue. `waiting` must be sorted oldest first."""
     check = f"queue {queue.name}"
     now = snapshot.now
@@ -335,16 +314,15 @@ def _check_queue(
     if limits:  # Waiting for a limit is expected, so it does not increase the severity.
         message += f"; {limits.total()} waiting for limits, mostly {limits.most_common(1)[0][0]}"
     if queue.is_paused:
-        return [AlertFinding(check, "warning", f"paused; {message}", _advise_resume(queue))]
+        yield AlertFinding(check, "warning", f"paused; {message}", _advise_resume(queue))
+        return
     workers = active_metadata(snapshot.workers, queue.name)
     if not workers:
         advice = "Start a worker for this queue with `actorjobs worker APP`."
-        return [
-            AlertFinding(
-                check, "error" if due else "warning", f"no active worker is consuming this queue; {message}", advice
-            )
-        ]
-    findings = [Finding(check, "ok", message)]
+        message = f"no active worker is consuming this queue; {message}"
+        yield AlertFinding(check, "error" if due else "warning", message, advice)
+        return
+    yield Finding(check, "ok", message)
     latency = now - min(due, default=now)
     if latency.total_seconds() > LATE_SECONDS:
         advice = "Add slots (`queues scale`) or workers. `runs explain RUN` shows why a run is waiting."
@@ -356,7 +334,7 @@ def _check_queue(
                 f"The worker's log shows where they are stuck. To cancel: actorjobs runs cancel {longest.id}"
             )
         level: Level = "error" if latency.total_seconds() > VERY_LATE_SECONDS else "warning"
-        findings.append(AlertFinding(check, level, f"runs have been due for up to {format_duration(latency)}", advice))
+        yield AlertFinding(check, level, f"runs have been due for up to {format_duration(latency)}", advice)
     obstructed: dict[tuple[str, str], list[Run]] = {}
     for run in waiting:
         if not run.is_blocked and (obstacle := next(find_claim_obstacles(run, snapshot), None)):
@@ -366,8 +344,7 @@ def _check_queue(
         if status == UNAVAILABLE:
             advice = "Check the errors that the workers report."
         advice += f" For details: actorjobs runs explain {runs[0].id}"
-        findings.append(Finding(check, "error", f"{plural(len(runs), 'run')} cannot start: {reason}", advice))
-    return findings
+        yield Finding(check, "error", f"{plural(len(runs), 'run')} cannot start: {reason}", advice)
 
 
 def _is_stalled(run: Run, now: datetime) -> bool:
@@ -381,62 +358,46 @@ def _advise_resume(queue: QueueInfo) -> str:
     return f"To resume: actorjobs queues resume {queue.name}{reason}"
 
 
-async def _check_dead_letters(store: Store) -> list[Finding]:
+async def _check_dead_letters(store: Store) -> AsyncIterator[Finding]:
     now = await store.now()
     groups = [group for group in await store.errors.list() if group.dead_lettered and now - group.last_at <= DAY]
-    return [
-        AlertFinding(
-            "dead letters",
-            "warning",
-            f"{plural(group.dead_lettered, 'dead-lettered run')} of {group.job} ({group.error.name})",
-            f"Inspect the error with `actorjobs errors show {group.id}`. Once it is fixed, run "
-            f"`actorjobs {'runs retry --error' if group.remedy == 'retry' else 'errors replay'} {group.id}`.",
-        )
-        for group in groups[:MAX_SHOWN]
-    ] or [Finding("dead letters", "ok", "none in the last day")]
+    if not groups:
+        yield Finding("dead letters", "ok", "none in the last day")
+    for group in groups[:MAX_SHOWN]:
+        message = f"{plural(group.dead_lettered, 'dead-lettered run')} of {group.job} ({group.error.name})"
+        remedy = f"actorjobs {'runs retry --error' if group.remedy == 'retry' else 'errors replay'} {group.id}"
+        advice = f"Inspect the error with `actorjobs errors show {group.id}`. Once it is fixed, run `{remedy}`."
+        yield AlertFinding("dead letters", "warning", message, advice)
 
 
-async def _check_ordered_keys(store: Store) -> list[Finding]:
-    return [
-        Finding(
-            "ordered keys", "warning", f"{key} is held by run {run_id}, which is dead-lettered", advise_holder(run_id)
-        )
-        for run_id, key in (await store.limits.holders(MAX_SHOWN)).items()
-    ]
+async def _check_ordered_keys(store: Store) -> AsyncIterator[Finding]:
+    for run_id, key in (await store.limits.holders(MAX_SHOWN)).items():
+        message = f"{key} is held by run {run_id}, which is dead-lettered"
+        yield Finding("ordered keys", "warning", message, advise_holder(run_id))
 
 
-async def _check_dependencies(store: Store) -> list[Finding]:
+async def _check_dependencies(store: Store) -> AsyncIterator[Finding]:
     """Report runs that are blocked until a dead-lettered run is retried."""
     blocked = Counter(
         (dependency.depends_on_id, dependency.name) for dependency in await store.dependencies.list_stuck(MAX_RUNS)
     )
-    return [
-        Finding(
-            "dependencies",
-            "warning",
-            f"{plural(count, 'run')} blocked by {run_id} ({job}), which is dead-lettered",
-            f"Retry it with `actorjobs runs retry {run_id}`, or cancel the blocked runs.",
-        )
-        for (run_id, job), count in blocked.most_common(MAX_SHOWN)
-    ]
+    for (run_id, job), count in blocked.most_common(MAX_SHOWN):
+        message = f"{plural(count, 'run')} blocked by {run_id} ({job}), which is dead-lettered"
+        advice = f"Retry it with `actorjobs runs retry {run_id}`, or cancel the blocked runs."
+        yield Finding("dependencies", "warning", message, advice)
 
 
-async def _check_batches(store: Store) -> list[Finding]:
-    return [
-        Finding(
-            "batches",
-            "warning",
-            f"{batch.id} ({batch.name}) has been open for over a day, with {plural(batch.total, 'run')}",
-            f"Wait for the code that fills the batch to finish, or run `actorjobs batches cancel {batch.id}`.",
-        )
-        for batch in await store.batches.list_abandoned(DAY.total_seconds(), MAX_SHOWN)
-    ]
+async def _check_batches(store: Store) -> AsyncIterator[Finding]:
+    for batch in await store.batches.list_abandoned(DAY.total_seconds(), MAX_SHOWN):
+        message = f"{batch.id} ({batch.name}) has been open for over a day, with {plural(batch.total, 'run')}"
+        advice = f"Wait for the code that fills the batch to finish, or run `actorjobs batches cancel {batch.id}`."
+        yield Finding("batches", "warning", message, advice)
 
 
-async def _check_schedules(store: Store) -> list[Finding]:
+async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
     schedules = await store.schedules.list()
     if not schedules:
-        return []
+        return
     paused = sum(schedule.is_paused for schedule in schedules)
     failing = [schedule for schedule in schedules if schedule.last_error is not None]
     delays = await store.schedules.overdue()
@@ -445,28 +406,24 @@ async def _check_schedules(store: Store) -> list[Finding]:
         for schedule in schedules
         if schedule.last_error is None and delays.get(schedule.name, 0) > LATE_SECONDS
     ]
-    summary = Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused)")
-    findings = [] if overdue else [summary]
+    if not overdue:
+        yield Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused)")
     for name in sorted(overdue, key=lambda name: -delays[name])[:MAX_SHOWN]:
         advice = f"Start a worker for its application. If the schedule is obsolete: actorjobs schedules pause {name}"
-        findings.append(Finding("schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice))
+        yield Finding("schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice)
     for schedule in failing[:MAX_SHOWN]:
         advice = "The dispatch is retried every 10 seconds. Fix or pause the schedule."
-        findings.append(
-            AlertFinding(
-                "schedules", "error", f"{schedule.name} cannot dispatch its run: {schedule.last_error}", advice
-            )
-        )
+        message = f"{schedule.name} cannot dispatch its run: {schedule.last_error}"
+        yield AlertFinding("schedules", "error", message, advice)
     undeclared = [schedule.name for schedule in schedules if not (schedule.has_worker or schedule.is_paused)]
     if undeclared:
         more = f" and {len(undeclared) - MAX_SHOWN} more" if len(undeclared) > MAX_SHOWN else ""
         message = f"not declared by any active worker: {', '.join(undeclared[:MAX_SHOWN])}{more}"
         advice = "Start a worker for their application. Schedules removed from the code are deleted within a month."
-        findings.append(Finding("schedules", "warning", message, advice))
-    return findings
+        yield Finding("schedules", "warning", message, advice)
 
 
-async def _check_time_zones(store: Store) -> list[Finding]:
+async def _check_time_zones(store: Store) -> AsyncIterator[Finding]:
     """Check that all workers have the same version of the time zone database."""
     # Time zone rules change several times a year, and hosts are updated at different
     # times.
@@ -474,11 +431,12 @@ async def _check_time_zones(store: Store) -> list[Finding]:
     for worker in await store.workers.list():
         if worker.metadata is not None and not worker.is_dead:
             by_version.setdefault(worker.metadata.time_zones or "unknown", []).append(worker.id)
-    if len(by_version) <= 1:
-        return [Finding("time zones", "ok", f"every worker has {version}") for version in by_version]
-    message = "; ".join(f"{version} on {', '.join(ids)}" for version, ids in sorted(by_version.items()))
-    advice = "Upgrade tzdata on all hosts and restart the workers, or they may disagree about scheduled times."
-    return [Finding("time zones", "warning", message, advice)]
+    if len(by_version) == 1:
+        yield Finding("time zones", "ok", f"every worker has {next(iter(by_version))}")
+    elif by_version:
+        message = "; ".join(f"{version} on {', '.join(ids)}" for version, ids in sorted(by_version.items()))
+        advice = "Upgrade tzdata on all hosts and restart the workers, or they may disagree about scheduled times."
+        yield Finding("time zones", "warning", message, advice)
 
 
 async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str] = ()) -> list[Finding]:

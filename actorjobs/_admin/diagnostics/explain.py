@@ -187,9 +187,7 @@ def find_resumptions(attempts: Iterable[Attempt], latest: int) -> set[int]:
 
 def format_resumptions(count: int) -> str:
     """Return a suffix such as ` (resumed once)`, or `""` if `count` is zero."""
-    if not count:
-        return ""
-    return f" (resumed {_format_times(count)})"
+    return f" (resumed {_format_times(count)})" if count else ""
 
 
 def _format_times(count: int) -> str:

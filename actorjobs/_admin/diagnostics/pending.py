@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Final
@@ -12,8 +12,8 @@ from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.durable.analysis.types import StepTypes, has_user_value
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.journal import StepKind, StepRecord
-from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Envelope, Run, RunFilter, RunState
+from actorjobs._model.lifecycle import UNFINISHED
+from actorjobs._model.run import Envelope, Run, RunFilter
 from actorjobs._store.store import Store
 from actorjobs.errors import PayloadInvalid
 
@@ -25,7 +25,6 @@ LOST_OVERRIDE: Final = (
     "lost override: this version changes a limit key that an operator has paused or overridden. "
     "Override the limit's name instead of a single key until the deploy is complete"
 )
-PENDING: Final = tuple(state for state in RunState if state not in TERMINAL)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,9 +72,7 @@ class _Group:
     examples: list[str] = field(default_factory=list[str])
 
 
-async def check_pending(
-    store: Store, registry: Registry, on_progress: Callable[[int], object] | None = None
-) -> PendingReport:
+async def check_pending(store: Store, registry: Registry) -> PendingReport:
     """Check all waiting and running runs against `registry`, oldest first."""
     groups: dict[tuple[str, int, str], _Group] = {}
     checked = 0
@@ -89,8 +86,6 @@ async def check_pending(
     def record(example: str, run: Run | Envelope, reason: str | None) -> None:
         nonlocal checked
         checked += 1
-        if on_progress is not None and checked % PAGE_SIZE == 0:
-            on_progress(checked)
         if reason is None:
             return
         key = (run.job, run.version, reason)
@@ -122,12 +117,7 @@ async def check_pending(
 
 
 async def _iter_pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepRecord]]]:
-    cursor = None
-    is_first = True
-    while is_first or cursor is not None:
-        page = await store.runs.list(RunFilter(state=PENDING), limit=PAGE_SIZE, cursor=cursor, oldest_first=True)
-        cursor = page.cursor
-        is_first = False
+    async for page in store.runs.pages(RunFilter(state=tuple(sorted(UNFINISHED))), PAGE_SIZE):
         # Even a run that has not started can have a journal, if it is a replay.
         journals = await store.journal.list_for_runs([run.id for run in page]) if page.runs else ()
         for run, steps in zip(page, journals, strict=True):

@@ -1,16 +1,18 @@
-"""Run bulk operations in the background and record their progress."""
+"""Define the actions on runs, and run bulk operations in the background."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES, BulkResult, OnProgress
+from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
-from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._jobs.dispatch.request import RunHandle
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, UNFINISHED, WAITING
 from actorjobs._model.principal import principal_name
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.reports import Operation
@@ -22,6 +24,24 @@ PROGRESS_INTERVAL: Final = 1.0
 
 Work: TypeAlias = Callable[[OnProgress], Awaitable[BulkResult]]
 """A function that changes runs and reports `(processed, total)` to a callback."""
+
+
+class Action(NamedTuple):
+    """An action on runs, with its dashboard permission, eligible states, and methods of `Runs`."""
+
+    permission: Literal["cancel", "retry", "delete"]
+    states: frozenset[RunState]
+    apply_to_one: Callable[..., Awaitable[Run | RunHandle[Any] | None]]
+    apply_to_many: Callable[..., Awaitable[BulkResult]]
+
+
+ACTIONS: Final = {
+    "cancel": Action("cancel", UNFINISHED, Runs.cancel, Runs.cancel_many),
+    "retry": Action("retry", REOPENABLE, Runs.retry, Runs.retry_many),
+    "replay": Action("retry", TERMINAL, Runs.replay, Runs.replay_many),
+    "reschedule": Action("retry", WAITING, Runs.reschedule, Runs.reschedule_many),
+    "delete": Action("delete", WAITING | TERMINAL, Runs.delete, Runs.delete_many),
+}
 
 
 class Operations:

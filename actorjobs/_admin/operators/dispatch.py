@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from actorjobs._admin.audit import AuditWriter
-from actorjobs._admin.runs import Runs, dispatch_replay
+from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.options.unique import may_replace
@@ -63,7 +63,7 @@ class AuditedDispatcher:
     async def replay_edited(self, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
         """Replay a run with an edited payload, and return the ID of the new run."""
         try:
-            return await dispatch_replay(self._runs, run.id, payload=read_payload(), reason=reason)
+            return (await self._runs.replay(run.id, payload=read_payload(), reason=reason)).id
         except PayloadInvalid:
             # An invalid payload is audited too, because the error can depend on the run's secrets.
             await self._audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)

@@ -45,9 +45,8 @@ class RedactorRegistry:
         """Add the secret fields that the workers report."""
         for metadata in [worker.metadata for worker in workers if worker.metadata]:
             for job in metadata.jobs:
-                self._worker_fields[job] = self._worker_fields.get(job, frozenset()).union(
-                    metadata.secret_fields.get(job, ())
-                )
+                known = self._worker_fields.get(job, frozenset())
+                self._worker_fields[job] = known.union(metadata.secret_fields.get(job, ()))
 
     def for_run(self, run: Run) -> Redactor:
         """Return a redactor for the run's secrets."""
@@ -156,11 +155,7 @@ class RedactorRegistry:
 
     @property
     def _jobs(self) -> set[str]:
-        definitions = self._definitions.values()
-        return {
-            *self._worker_fields,
-            *(name for definition in definitions for name in (definition.name, *definition.aliases)),
-        }
+        return {*self._worker_fields, *self._definitions}  # The definitions are also listed under their aliases.
 
     @property
     def visible_jobs(self) -> list[str]:

@@ -86,8 +86,7 @@ class RunWaiter:
 
     async def _dependency_error(self, run: Run, failed_id: str) -> RunFailed:
         """Build the error for a run whose dependency (a run or a batch) has failed."""
-        [failed] = await self._store.runs.get_each([failed_id])
-        if isinstance(failed, Run) and await self._guard.may_read(failed):
+        if failed := await self.find_readable(failed_id):
             return run_failed_error(failed)
         return RunFailed(f"Run {run.id} depends on {failed_id}, which has failed.", run_id=run.id, state=run.state)
 
@@ -109,10 +108,10 @@ class RunWaiter:
         """Return the progress of the run, of its chain's current job, or of its successor."""
         if not run.is_blocked and run.replayed_as is None:
             return progress_report(run)
-        current = await self._find_readable(await self._store.dependencies.find_current(run.id))
+        current = await self.find_readable(await self._store.dependencies.find_current(run.id))
         return None if current is None else progress_report(current)
 
-    async def _find_readable(self, run_id: str) -> Run | None:
+    async def find_readable(self, run_id: str) -> Run | None:
         """Return a run if it exists and the policy allows reading it."""
         [run] = await self._store.runs.get_each([run_id])
         return run if isinstance(run, Run) and await self._guard.may_read(run) else None
@@ -143,7 +142,7 @@ class RunWaiter:
                     yield entry
                 if is_finished:
                     successor = None if run.state is RunState.SUCCEEDED else run.replayed_as
-                    if successor is None or await self._find_readable(successor) is None:
+                    if successor is None or await self.find_readable(successor) is None:
                         return
                     run_id = successor
                     reported.clear()

@@ -16,7 +16,7 @@ from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
+from actorjobs._brokers.rabbitmq.connection import Connection, call_driver
 from actorjobs._brokers.rabbitmq.intake import copy_properties
 from actorjobs._brokers.rabbitmq.notifications import Notification, parse_notification, publish_confirmed
 from actorjobs._brokers.rabbitmq.topology import Topology
@@ -89,13 +89,10 @@ async def is_full(connection: Connection, topology: Topology, queue: str) -> boo
 @asynccontextmanager
 async def _scan(connection: Connection, name: str) -> AsyncGenerator[AsyncGenerator[DeliveredMessage]]:
     """Provide a queue's messages, then requeue any that are unacknowledged."""
-    channel = await connection.channel(confirms=True)
-    try:
+    async with connection.temporary_channel(confirms=True) as channel:
         with suppress(ChannelAccessRefused, ChannelNotFoundEntity):
             async with aclosing(_take_messages(channel, name)) as messages:
                 yield messages
-    finally:
-        await close_channel(channel)
 
 
 async def _take_messages(channel: AbstractChannel, name: str) -> AsyncGenerator[DeliveredMessage]:

@@ -135,7 +135,7 @@ class Connection:
 
     def __init__(self, driver_connection: aio_pika.abc.AbstractConnection, host: str) -> None:
         assert driver_connection.transport is not None
-        self._driver_connection = driver_connection
+        self.connection = driver_connection
         self._connection: AbstractConnection = driver_connection.transport.connection
         self.host = host
         self.lost = _closing_future(self._connection)
@@ -184,17 +184,9 @@ class Connection:
                 return await cls.connect(url, host, port, name=name)
             except BrokerUnavailable as error:
                 errors.append(error)
-        error_class = (
-            BrokerConnectionRejected
-            if all(isinstance(failure, BrokerConnectionRejected) for failure in errors)
-            else BrokerUnavailable
-        )
+        is_rejected = all(isinstance(failure, BrokerConnectionRejected) for failure in errors)
+        error_class = BrokerConnectionRejected if is_rejected else BrokerUnavailable
         raise error_class("; ".join(map(str, errors)))
-
-    @property
-    def connection(self) -> aio_pika.abc.AbstractConnection:
-        """The driver's connection."""
-        return self._driver_connection
 
     @property
     def version(self) -> str:
@@ -255,9 +247,18 @@ class Connection:
         )
         return await call_driver(opening)
 
+    @asynccontextmanager
+    async def temporary_channel(self, *, confirms: bool = False) -> AsyncGenerator[AbstractChannel]:
+        """Open a channel for the duration of the block. See `channel`."""
+        channel = await self.channel(confirms=confirms)
+        try:
+            yield channel
+        finally:
+            await close_channel(channel)
+
     async def close(self) -> None:
         """Close the connection, deferring any cancellation until it is closed."""
-        closing = asyncio.ensure_future(call_driver(self._driver_connection.close(), timeout=CLOSE_SECONDS))
+        closing = asyncio.ensure_future(call_driver(self.connection.close(), timeout=CLOSE_SECONDS))
         try:
             with suppress(BrokerUnavailable, ChannelRejected):
                 await asyncio.shield(closing)
@@ -336,13 +337,8 @@ async def close_channel(channel: AbstractChannel) -> None:
 
 def _is_permanent(error: BaseException | None) -> bool:
     """Return `True` if retrying cannot help, as with a wrong password or certificate."""
-    permanent_errors = (
-        AuthenticationError,
-        ProbableAuthenticationError,
-        ConnectionNotAllowed,
-        ssl.SSLCertVerificationError,
-    )
-    return error is not None and (isinstance(error, permanent_errors) or _is_permanent(error.__cause__))
+    permanent = (AuthenticationError, ProbableAuthenticationError, ConnectionNotAllowed, ssl.SSLCertVerificationError)
+    return error is not None and (isinstance(error, permanent) or _is_permanent(error.__cause__))
 
 
 def _describe_error(error: BaseException) -> str:

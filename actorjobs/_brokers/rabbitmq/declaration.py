@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
@@ -17,7 +17,7 @@ from aiormq.exceptions import (
     ChannelPreconditionFailed,
 )
 
-from actorjobs._brokers.depth import BrokerDepth
+from actorjobs._brokers.notifier import BrokerDepth
 from actorjobs._brokers.rabbitmq.connection import (
     TIMEOUT_SECONDS,
     BrokerLimitReached,
@@ -112,33 +112,26 @@ class Declarer:
 
     async def delete(self, connection: Connection, queues: Sequence[str]) -> None:
         """Delete all resources, including the messages in the queues."""
-        channel = await connection.channel()
-        try:
-            for resources in (self.topology.shared(), *map(self.topology.queue, queues)):
-                for resource in resources:
-                    if isinstance(resource, Exchange):
-                        await call_driver(channel.exchange_delete(resource.name))
-                    elif isinstance(resource, BrokerQueue):
-                        await call_driver(channel.queue_delete(resource.name))
-        finally:
-            await close_channel(channel)
+        async with connection.temporary_channel() as channel:
+            for resource in self.topology.resources(queues):
+                if isinstance(resource, Exchange):
+                    await call_driver(channel.exchange_delete(resource.name))
+                elif isinstance(resource, BrokerQueue):
+                    await call_driver(channel.queue_delete(resource.name))
 
     async def verify(self, connection: Connection, queues: Sequence[str]) -> list[Difference]:
         """Return the differences from the expected topology, without changing anything."""
-        return [difference async for difference in self._differences(connection, queues)]
-
-    async def _differences(self, connection: Connection, queues: Sequence[str]) -> AsyncIterator[Difference]:
-        for resources in (self.topology.shared(), *map(self.topology.queue, queues)):
-            for resource in resources:
-                if isinstance(resource, Binding):
-                    continue
-                # A passive declare finds missing resources. Only an active declare compares arguments, and it requires
-                # the configure permission.
-                for passive in (True, False) if self.declare_missing else (True,):
-                    error = await _try_declare(connection, resource, passive=passive)
-                    if error is not None:
-                        yield _build_difference(resource, error)
-                        break
+        differences: list[Difference] = []
+        for resource in self.topology.resources(queues):
+            if isinstance(resource, Binding):
+                continue
+            error = await _try_declare(connection, resource, passive=True)
+            # Only an active declare compares arguments, and it requires the configure permission.
+            if error is None and self.declare_missing:
+                error = await _try_declare(connection, resource, passive=False)
+            if error is not None:
+                differences.append(_build_difference(resource, error))
+        return differences
 
 
 async def exists(connection: Connection, queue: str) -> bool:
@@ -175,22 +168,18 @@ async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str
 
 
 async def _try_declare(connection: Connection, resource: Resource, *, passive: bool) -> Exception | None:
-    channel = await connection.channel()
-    try:
-        await call_driver(_declare(channel, resource, passive=passive))
-    except _REJECTIONS as error:
-        return error
-    else:
-        return None
-    finally:
-        await close_channel(channel)
+    async with connection.temporary_channel() as channel:
+        try:
+            await call_driver(_declare(channel, resource, passive=passive))
+        except _REJECTIONS as error:
+            return error
+    return None
 
 
 async def _try_declare_all(connection: Connection, resources: Sequence[Resource], *, passive: bool) -> bool:
     """Declare resources in one round trip, and return whether RabbitMQ has accepted all of them."""
-    channel = await connection.channel()
 
-    async def send() -> bool:
+    async def send(channel: AbstractChannel) -> bool:
         # A channel handles requests in order and closes on an error, so the last reply confirms them all.
         with suppress(ChannelInvalidStateError, *_REJECTIONS):
             for resource in resources:
@@ -198,12 +187,10 @@ async def _try_declare_all(connection: Connection, resources: Sequence[Resource]
             return True
         return False
 
-    try:
+    async with connection.temporary_channel() as channel:
         # Each new quorum queue has to elect a leader.
         queue_count = sum(isinstance(resource, BrokerQueue) for resource in resources)
-        return await call_driver(send(), timeout=TIMEOUT_SECONDS + queue_count)
-    finally:
-        await close_channel(channel)
+        return await call_driver(send(channel), timeout=TIMEOUT_SECONDS + queue_count)
 
 
 def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool, nowait: bool = False) -> Awaitable[Any]:

@@ -265,13 +265,11 @@ async def publish_confirmed(connection: Connection, topology: Topology, notifica
     """Publish a notification without a delay, and return `False` if RabbitMQ nacks it."""
     name = topology.work_queue(notification.attempt.queue)
     properties = _build_properties(notification.attempt)
-    channel = await connection.channel(confirms=True)
     try:
-        await publish_to_queue(channel, name, b"%d" % notification.runs, properties, mandatory=False)
+        async with connection.temporary_channel(confirms=True) as channel:
+            await publish_to_queue(channel, name, b"%d" % notification.runs, properties, mandatory=False)
     except PublishNacked:
         return False
-    finally:
-        await close_channel(channel)
     return True
 
 

@@ -11,8 +11,7 @@ from random import Random
 from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
-from actorjobs._brokers.depth import BrokerDepth
-from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerInfo, BrokerStats, Notifier, RecordJob
+from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
 from actorjobs._brokers.rabbitmq.cleanup import is_full, scan_rejected
 from actorjobs._brokers.rabbitmq.connection import (
     BrokerLimitReached,
@@ -23,19 +22,20 @@ from actorjobs._brokers.rabbitmq.connection import (
     connect_first,
 )
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
-from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists, fetch_depths
+from actorjobs._brokers.rabbitmq.declaration import Declarer, exists, fetch_depths
 from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.policies import FULL, PolicyMonitor
 from actorjobs._brokers.rabbitmq.replies import is_capacity_limit
 from actorjobs._brokers.rabbitmq.topology import Topology
-from actorjobs._brokers.rabbitmq.url import BrokerUrl
+from actorjobs._brokers.rabbitmq.url import parse_broker_url
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import new_id
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._tasks import run_concurrently
+from actorjobs.config import Settings
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
@@ -54,25 +54,14 @@ REDECLARE_INTERVAL = 30.0
 class RabbitNotifier(Notifier):
     """A notifier that uses RabbitMQ and falls back to the store during an outage."""
 
-    def __init__(
-        self,
-        *,
-        url: BrokerUrl,
-        namespace: str,
-        store: Store,
-        clock: Clock,
-        random: Random,
-        declare_missing: bool = True,
-        on_mismatch: OnMismatch = "use",
-    ) -> None:
-        """Create a notifier without connecting.
-
-        Pass `declare_missing=False` if the user lacks the `configure` permission.
-        """
+    def __init__(self, settings: Settings, *, store: Store, clock: Clock, random: Random) -> None:
+        """Create a notifier without connecting."""
         super().__init__(store=store, clock=clock, random=random)
-        self.url = url
-        self.topology = Topology(namespace)
-        self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
+        self.url = parse_broker_url(settings.broker_url)
+        self.topology = Topology(settings.namespace)
+        self._declarer = Declarer(
+            self.topology, declare_missing=settings.broker_declare, on_mismatch=settings.broker_on_mismatch
+        )
         self._publisher = Publisher(self._declarer)
         self._policies = PolicyMonitor(topology=self.topology, connection=lambda: self._usable_connection, clock=clock)
         self._reconciler = DepthReconciler(

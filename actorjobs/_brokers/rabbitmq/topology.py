@@ -130,6 +130,10 @@ class Topology:
         }
         return [BrokerQueue(name, arguments), Binding(self.delay_out, name, queue_binding_key(queue))]
 
+    def resources(self, queues: Sequence[str]) -> list[Resource]:
+        """Return the shared resources and those of these queues."""
+        return [*self.shared(), *(resource for queue in queues for resource in self.queue(queue))]
+
     def _delay_arguments(self, level: int) -> dict[str, Any]:
         return {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._next_exchange(level)}
 

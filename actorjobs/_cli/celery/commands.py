@@ -80,7 +80,7 @@ def migrate(
     Anything that must be migrated manually is listed.
     """
     app, name = _load_celery_app(celery_app)
-    from actorjobs.integrations.celery._migration import migrate as migrate_tasks
+    from actorjobs.integrations.celery._migration.module import migrate as migrate_tasks
 
     module: dict[str, Any] = {} if to is None else {"module": _get_module_name(to)}
     migration = migrate_tasks(app, name, with_types=types, **module)

@@ -60,12 +60,10 @@ class Result:
     seconds: float
 
 
-def run_demo(
-    *, with_dashboard: bool = False, with_rabbitmq: bool = False, otlp_url: str | None = None, verbose: bool = False
-) -> int:
+def run_demo(*, dashboard: bool, rabbitmq: bool, otlp_url: str | None, verbose: bool) -> int:
     """Run the demo, and return 1 if a check or the trace export fails.
 
-    With `with_dashboard`, keep serving the dashboard until a signal arrives.
+    With `dashboard`, keep serving the dashboard until a signal arrives.
     """
     logging.getLogger("mail.log").setLevel(logging.CRITICAL)
     if not verbose:  # The intentional failures are logged as warnings.
@@ -75,35 +73,29 @@ def run_demo(
     has_store_url = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
     store = None if has_store_url else f"sqlite:///{Path.cwd() / DATABASE}"
     settings = load_settings(store_url=store, namespace=namespace)
-    if with_rabbitmq and settings.broker_url == EMBEDDED:
+    if rabbitmq and settings.broker_url == EMBEDDED:
         raise InvalidOption("--rabbitmq needs a server. Set ACTORJOBS_BROKER_URL, or let scripts/demo start one.")
     export = None if otlp_url is None else TraceExport(otlp_url)
     # Clean up after SIGTERM as after Ctrl-C, even in a background job, where the shell has disabled SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
-    demo = _run(settings, store, export, with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq, verbose=verbose)
+    demo = _run(settings, store, export, dashboard=dashboard, rabbitmq=rabbitmq, verbose=verbose)
     return 1 if asyncio.run(demo) else 0
 
 
 async def _run(
-    settings: Settings,
-    store: str | None,
-    export: TraceExport | None,
-    *,
-    with_dashboard: bool,
-    with_rabbitmq: bool,
-    verbose: bool,
+    settings: Settings, store: str | None, export: TraceExport | None, *, dashboard: bool, rabbitmq: bool, verbose: bool
 ) -> Sequence[str]:
     print_paragraph(INTRODUCTION)
     envelopes = read_signups(verbose=verbose)
     async with connected_store(settings) as connected:
         await connected.migrate()
-    async with temporary_namespace(settings) if with_rabbitmq else nullcontext(), running_servers() as servers:
+    async with temporary_namespace(settings) if rabbitmq else nullcontext(), running_servers() as servers:
         runtime = make_runtime(
             namespace=settings.namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web_port
         )
         async with runtime:
-            monitor = QueueMonitor(settings) if with_rabbitmq else None
+            monitor = QueueMonitor(settings) if rabbitmq else None
             async with nullcontext() if monitor is None else monitor.polling(servers.mail):
                 result = await dispatch_and_wait(runtime, envelopes)
             await print_report(runtime, verbose=verbose)
@@ -118,9 +110,9 @@ async def _run(
                 console().print(cell(f"ERROR: {error}"), style="bold red")
             if not errors:
                 print_result(servers, result)
-            if not (with_rabbitmq or with_dashboard):
+            if not (rabbitmq or dashboard):
                 print_command(settings.namespace, store)
-            if with_dashboard:
+            if dashboard:
                 await serve(runtime, "127.0.0.1", DEFAULT_PORT)
     return errors
 

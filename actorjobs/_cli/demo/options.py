@@ -10,8 +10,8 @@ from actorjobs.errors import InvalidOption
 
 
 def demo(
-    with_dashboard: Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard afterward.")] = False,
-    with_rabbitmq: Annotated[
+    dashboard: Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard afterward.")] = False,
+    rabbitmq: Annotated[
         bool, typer.Option("--rabbitmq", help="Show RabbitMQ's queues, and delete the demo's data afterward.")
     ] = False,
     otlp_url: Annotated[
@@ -25,6 +25,4 @@ def demo(
         from actorjobs._cli.demo.command import run_demo
     except ModuleNotFoundError as error:
         raise InvalidOption(f"The demo requires {error.name}. Install actorjobs[demo].") from None
-    raise typer.Exit(
-        run_demo(with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq, otlp_url=otlp_url, verbose=verbose)
-    )
+    raise typer.Exit(run_demo(dashboard=dashboard, rabbitmq=rabbitmq, otlp_url=otlp_url, verbose=verbose))

@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, connected_store, is_missing_file, require_store
-from actorjobs._cli.output import print_json, print_line
+from actorjobs._cli.output import print_result
 from actorjobs._cli.store_options import get_store_option
 from actorjobs._store.backends.registry import redact_store_url, upgrade_sql
 from actorjobs._store.schema.tables import HEAD
@@ -66,14 +66,11 @@ def sql(app_name: AppOption = None) -> None:
 
 
 def _print_version(version: str | None, settings: Settings, as_json: bool) -> None:
-    if as_json:
-        print_json({"version": version, "needed": HEAD, "store": redact_store_url(settings.store_url)})
-    else:
-        if version == HEAD:
-            status = f"schema is up to date ({version})"
-        else:
-            status = f"schema is {version or 'missing'}, but this release requires {HEAD}"
-        print_line(f"{redact_store_url(settings.store_url)}: {status}")
+    url = redact_store_url(settings.store_url)
+    state = (
+        f"up to date ({version})" if version == HEAD else f"{version or 'missing'}, but this release requires {HEAD}"
+    )
+    print_result({"version": version, "needed": HEAD, "store": url}, f"{url}: schema is {state}", as_json)
 
 
 def _resolve_settings(app_name: str | None) -> Settings:

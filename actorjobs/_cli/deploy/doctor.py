@@ -10,14 +10,12 @@ import typer
 from actorjobs._admin.diagnostics.doctor import Finding
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
-from actorjobs._cli.output import cell, console, print_json
+from actorjobs._cli.output import cell, console, print_json, print_line
 from actorjobs._cli.schema_check import ADVICE, find_outdated
 from actorjobs._model.principal import acting_as
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
-
-LABELS = {"ok": "ok     ", "warning": "warning", "error": "error  "}
 
 
 def doctor(
@@ -32,7 +30,7 @@ def doctor(
     Exits with status 1 on errors.
     """
     runtime = load_app_if_any(app_name)
-    settings = Finding(check="settings", level="ok", message=f"namespace {runtime.settings.namespace}")
+    settings = Finding("settings", "ok", f"namespace {runtime.settings.namespace}")
     with acting_as(system_user(), via="cli"):
         findings = [settings, *asyncio.run(_diagnose(runtime, repair=repair))]
     if as_json:
@@ -49,11 +47,9 @@ async def _diagnose(runtime: Runtime, *, repair: bool) -> list[Finding]:
     try:
         outdated = await find_outdated(runtime.settings)
         if outdated is not None:
-            return [Finding(check="store", level="warning", message=f"{outdated}; other checks skipped", advice=ADVICE)]
+            return [Finding("store", "warning", f"{outdated}; other checks skipped", ADVICE)]
         async with runtime.client():
-            reachable = Finding(
-                check="store", level="ok", message=f"{runtime.store.url} is reachable; schema is up to date"
-            )
+            reachable = Finding("store", "ok", f"{runtime.store.url} is reachable; schema is up to date")
             return [reachable, *await runtime.diagnose(repair=repair)]
     except (InvalidOption, BrokerUnavailable, TopologyMismatch) as error:
         return [_error_finding("url" if isinstance(error, InvalidOption) else "broker", error, "See the error above.")]
@@ -62,12 +58,12 @@ async def _diagnose(runtime: Runtime, *, repair: bool) -> list[Finding]:
 
 
 def _error_finding(check: str, error: ActorJobsError, advice: str) -> Finding:
-    return Finding(check=check, level="error", message=one_line(str(error)), advice=advice)
+    return Finding(check, "error", one_line(str(error)), advice)
 
 
 def _print_finding(finding: Finding) -> None:
-    line = cell(f"{LABELS[finding.level]} {finding.check}: {finding.message}")
-    line.stylize({"ok": "green", "warning": "yellow", "error": "red"}[finding.level], 0, len(LABELS["ok"]))
+    line = cell(f"{finding.level:<7} {finding.check}: {finding.message}")
+    line.stylize({"ok": "green", "warning": "yellow", "error": "red"}[finding.level], 0, len(finding.level))
     console().print(line, soft_wrap=True)
     if finding.advice:
-        console().print(cell(f"        -> {finding.advice}"), soft_wrap=True)
+        print_line(f"        -> {finding.advice}")

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from actorjobs._cli.app_loader import load_app_if_any
-from actorjobs._cli.connection import AppOption, JsonOption
-from actorjobs._cli.output import cell, console, print_json
+from actorjobs._cli.connection import AppOption, JsonOption, Yes
+from actorjobs._cli.output import print_json, print_line, print_result
 from actorjobs._runtime.broker import OpenTopology
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
@@ -32,7 +32,7 @@ def show(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonO
         print_json({"namespace": topology.namespace, "parts": lines})
         return
     for line in lines:
-        console().print(cell(line), soft_wrap=True)
+        print_line(line)
 
 
 @app.command()
@@ -46,16 +46,13 @@ def apply(queues: QueuesOption = None, app_name: AppOption = None, as_json: Json
     if as_json:
         print_json({"applied": len(topology.describe())})
     else:
-        console().print(cell(f"Topology is up to date ({plural(len(topology.describe()), 'resource')})."))
+        print_line(f"Topology is up to date ({plural(len(topology.describe()), 'resource')}).")
         _warn_if_no_queues(topology)
 
 
 @app.command()
 def delete(
-    queues: QueuesOption = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
-    app_name: AppOption = None,
-    as_json: JsonOption = False,
+    queues: QueuesOption = None, yes: Yes = False, app_name: AppOption = None, as_json: JsonOption = False
 ) -> None:
     """Delete all of the namespace's resources.
 
@@ -70,10 +67,7 @@ def delete(
         err=True,
     ):
         asyncio.run(topology.delete())
-        if as_json:
-            print_json({"deleted": len(resources)})
-        else:
-            console().print(cell(f"Deleted {plural(len(resources), 'resource')}."))
+        print_result({"deleted": len(resources)}, f"Deleted {plural(len(resources), 'resource')}.", as_json)
 
 
 @app.command()
@@ -85,10 +79,10 @@ def verify(queues: QueuesOption = None, app_name: AppOption = None, as_json: Jso
         print_json({"differences": differences})
     else:
         for difference in differences:
-            console().print(cell(str(difference)), soft_wrap=True)
+            print_line(str(difference))
         if not differences:
-            console().print("All exchanges and queues are up to date.")
-            console().print("Bindings cannot be inspected. `topology apply` recreates them.")
+            print_line("All exchanges and queues are up to date.")
+            print_line("Bindings cannot be inspected. `topology apply` recreates them.")
         _warn_if_no_queues(topology)
     if differences:
         raise typer.Exit(1)
@@ -96,7 +90,7 @@ def verify(queues: QueuesOption = None, app_name: AppOption = None, as_json: Jso
 
 def _warn_if_no_queues(topology: OpenTopology) -> None:
     if not topology.queues:
-        console().print("No queues were checked. Pass --app module:runtime or -Q NAME.")
+        print_line("No queues were checked. Pass --app module:runtime or -Q NAME.")
 
 
 def _load_topology(app_name: str | None, queues: list[str] | None) -> OpenTopology:

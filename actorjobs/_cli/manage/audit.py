@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated
 
 import typer
@@ -10,10 +10,9 @@ import typer
 from actorjobs._admin.audit import MAX_PAGE_SIZE
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.confirm import confirm
-from actorjobs._cli.connection import JsonOption, with_client
+from actorjobs._cli.connection import JsonOption, Yes, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._runtime.runtime import Runtime
-from actorjobs._store.reports import AuditEntry
 from actorjobs._support.text import plural
 
 app = typer.Typer(no_args_is_help=True)
@@ -36,7 +35,8 @@ async def list_entries(
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
     entries = await runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
-    print_list(entries, ("at", "principal", "via", "action", "target", "runs", "reason"), _format_row, as_json)
+    columns = ("at", "principal", "via", "action", "target", "runs", "reason")
+    print_list(entries, columns, attrgetter(*columns), as_json)
 
 
 @app.command()
@@ -53,7 +53,7 @@ async def export(runtime: Runtime, since: Since = None) -> None:
 async def purge(
     runtime: Runtime,
     before: Annotated[str, typer.Option(help="Delete entries older than this: 365d or 2026-01-31.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Delete old entries.
 
@@ -64,7 +64,3 @@ async def purge(
         confirm(f"Delete audit entries from before {until:%Y-%m-%d %H:%M %Z}?", abort=True)
     deleted = await runtime.audit.purge(until)
     print_line(f"Deleted {plural(deleted, 'audit entry')}.")
-
-
-def _format_row(entry: AuditEntry) -> Sequence[object]:
-    return entry.at, entry.principal, entry.via, entry.action, entry.target, entry.runs, entry.reason

@@ -79,9 +79,8 @@ async def retry(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_j
 
 
 def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:
-    print_list(
-        batches, ("batch", "name", "tenant", "state", "done", "failed", "total", "created"), _format_row, as_json
-    )
+    columns = ("batch", "name", "tenant", "state", "done", "failed", "total", "created")
+    print_list(batches, columns, _format_row, as_json)
 
 
 def _format_row(batch: BatchInfo) -> Sequence[object]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -13,10 +13,10 @@ from typing import Annotated, Any, BinaryIO
 import typer
 
 from actorjobs import _codec as codec
-from actorjobs._admin.messages import RunSync
+from actorjobs._admin.context import RunSync
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
-from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
+from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.stdout import OutputFailed
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.principal import acting_as
@@ -65,17 +65,13 @@ def dispatch(
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
     overrides = {option: value for option, value in options.items() if value is not None}
     runtime = load_app(app_name)
-    telemetry = configure(service_name=get_service_name(app_name))
-    try:
-        with acting_as(system_user(), via="cli"):
-            if wait:
-                _dispatch_and_wait(runtime, name, codec.parse(payload or ""), overrides, timeout, as_json)
-            elif file is None:
-                _dispatch_one(runtime, name, codec.parse(payload or ""), overrides, as_json)
-            else:
-                _dispatch_file(runtime, name, file, overrides, as_json)
-    finally:
-        telemetry.close()
+    with closing(configure(service_name=get_service_name(app_name))), acting_as(system_user(), via="cli"):
+        if wait:
+            _dispatch_and_wait(runtime, name, codec.parse(payload or ""), overrides, timeout, as_json)
+        elif file is None:
+            _dispatch_one(runtime, name, codec.parse(payload or ""), overrides, as_json)
+        else:
+            _dispatch_file(runtime, name, file, overrides, as_json)
 
 
 @contextmanager
@@ -93,10 +89,8 @@ def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, 
     with _open_client(runtime) as run_sync:
         [accepted] = run_sync(partial(_dispatch, runtime, [runtime.envelope(name, payload, **options)]))
     with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
-        if as_json:
-            print_json({"id": accepted.id, "existing": accepted.existing})
-        else:
-            print_line(f"run {accepted.id}" + (" (existing)" if accepted.existing else ""))
+        text = f"run {accepted.id}" + (" (existing)" if accepted.existing else "")
+        print_result({"id": accepted.id, "existing": accepted.existing}, text, as_json)
 
 
 def _dispatch_and_wait(

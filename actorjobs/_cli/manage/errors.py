@@ -6,13 +6,10 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._admin.filters import parse_rate
-from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
-from actorjobs._cli.connection import JsonOption, with_client
-from actorjobs._cli.manage.runs import replay_one
+from actorjobs._cli.connection import JsonOption, Yes, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
-from actorjobs._cli.selection import Selection
+from actorjobs._cli.selection import BulkRate, Selection
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._support.text import plural
@@ -54,14 +51,12 @@ async def show(runtime: Runtime, group_id: Group, as_json: JsonOption = False) -
 async def replay(
     runtime: Runtime,
     group_id: Group,
-    rate: Annotated[
-        float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum replay rate.")
-    ] = None,
+    rate: BulkRate = None,
     reason: Annotated[str | None, typer.Option(help="A reason to record with the new runs.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the matching runs.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    yes: Yes = False,
     as_json: JsonOption = False,
 ) -> None:
     """Replay the dead letters of an error group as new runs."""
     selection = Selection(error=group_id, rate=rate, dry_run=dry_run, yes=yes)
-    await change(runtime, "replay", selection, replay_one, Runs.replay_many, as_json, reason=reason)
+    await change(runtime, "replay", selection, as_json, reason=reason)

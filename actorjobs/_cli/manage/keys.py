@@ -43,7 +43,7 @@ async def rotate(
     }
     skipped |= {"in use (rotate again)": rotation.missed, "with corrupt data": rotation.corrupt}
     if as_json:
-        print_json({name: getattr(rotation, name) for name in rotation.__dataclass_fields__})
+        print_json(rotation)
     else:
         verb = "decrypt" if decrypt else "re-encrypt"
         action = f"Would {verb}" if dry_run else f"{verb.capitalize()}ed"

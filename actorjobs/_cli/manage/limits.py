@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -53,13 +53,8 @@ async def set_limit(
     as_json: JsonOption = False,
 ) -> None:
     """Override a limit in all processes until the override is cleared."""
-    count, per = parse_rate(rate)
-    if concurrency is None and count is None:
-        raise InvalidOption(
-            "Specify --concurrency or --rate. To restore the declared limit, use `actorjobs limits clear`."
-        )
-    usage = await runtime.limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
-    print_limits([usage], as_json)
+    rule = parse_limit(concurrency, rate, "To restore the declared limit, use `actorjobs limits clear`.")
+    print_limits([await runtime.limits.set(key, **rule, reason=reason)], as_json)
 
 
 @app.command()
@@ -83,26 +78,27 @@ async def clear(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None
     print_limits([await runtime.limits.clear(key)], as_json)
 
 
-def parse_rate(text: str | None) -> tuple[int | None, float | None]:
-    """Parse a rate such as `10/s` into a number of runs and a period in seconds.
+def parse_limit(concurrency: int | None, rate: str | None, advice: str) -> dict[str, Any]:
+    """Convert `--concurrency` and `--rate` to the keyword arguments of `Limits.set`.
 
     Raises:
-        InvalidOption: `text` is not a valid rate.
+        InvalidOption: The rate is invalid, or neither option is given.
     """
-    if text is None:
-        return None, None
-    match = _RATE.fullmatch(text)
+    if concurrency is None and rate is None:
+        raise InvalidOption(f"Specify --concurrency or --rate. {advice}")
+    if rate is None:
+        return {"concurrency": concurrency}
+    match = _RATE.fullmatch(rate)
     if match is None:
         raise InvalidOption(
-            f"Expected --rate to be a rate such as 10/s, 600/m, 1000/h or 10/2.5 (per 2.5 s), got {text!r}."
+            f"Expected --rate to be a rate such as 10/s, 600/m, 1000/h or 10/2.5 (per 2.5 s), got {rate!r}."
         )
-    return int(match[1]), float(match[2]) if match[2] else _UNITS[match[3]]
+    return {"concurrency": concurrency, "rate": int(match[1]), "per": float(match[2] or _UNITS[match[3]])}
 
 
 def print_limits(limits: Sequence[LimitUsage], as_json: bool) -> None:
-    print_list(
-        limits, ("key", "limit", "running", "waiting", "next start", "overridden", "reason"), _format_row, as_json
-    )
+    columns = ("key", "limit", "running", "waiting", "next start", "overridden", "reason")
+    print_list(limits, columns, _format_row, as_json)
 
 
 def _format_row(limit: LimitUsage) -> Sequence[object]:

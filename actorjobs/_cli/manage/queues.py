@@ -7,9 +7,8 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change, confirm
-from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
+from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
 from actorjobs._cli.output import print_error, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
@@ -72,7 +71,7 @@ async def purge(
     runtime: Runtime,
     name: Name,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the waiting runs.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    yes: Yes = False,
     half_finished: Annotated[
         bool, typer.Option("--include-half-finished", help="Also delete durable runs that have already started.")
     ] = False,
@@ -86,7 +85,7 @@ async def purge(
     """
     waiting = Selection(queue=name, state=sorted(WAITING), dry_run=dry_run, yes=yes)
     has_journal = None if half_finished or await _confirm_half_finished(runtime, waiting) else False
-    await change(runtime, "delete", waiting, Runs.delete, Runs.delete_many, as_json, has_journal=has_journal)
+    await change(runtime, "delete", waiting, as_json, has_journal=has_journal)
 
 
 async def _confirm_half_finished(runtime: Runtime, waiting: Selection) -> bool:

@@ -23,7 +23,6 @@ from actorjobs._admin.diagnostics.explain import (
 from actorjobs._admin.filters import parse_time
 from actorjobs._admin.messages import DEFAULT_EXPIRY
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView
-from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.tail import tail
@@ -315,7 +314,7 @@ async def cancel(
     Canceling a dead letter that holds its Ordered key frees the key.
     """
     options = {"reason": reason, "force": force} | check_single_run_options(selection, children=children or None)
-    await change(runtime, "cancel", selection, Runs.cancel, Runs.cancel_many, as_json, **options)
+    await change(runtime, "cancel", selection, as_json, **options)
 
 
 @app.command()
@@ -334,7 +333,7 @@ async def retry(
     Each dead-lettered, canceled or expired run gets one more attempt.
     """
     options = {"reason": reason} | check_single_run_options(selection, from_step=from_step, force=force or None)
-    await change(runtime, "retry", selection, Runs.retry, Runs.retry_many, as_json, **options)
+    await change(runtime, "retry", selection, as_json, **options)
 
 
 @app.command()
@@ -351,10 +350,8 @@ async def replay(
 ) -> None:
     """Replay one run, or all dead letters that match a filter, as new runs."""
     new_payload = None if payload is None else codec.parse(payload)
-    options = {"delay": delay, "reason": reason} | check_single_run_options(
-        selection, payload=new_payload, from_step=from_step
-    )
-    await change(runtime, "replay", selection, replay_one, Runs.replay_many, as_json, **options)
+    options = check_single_run_options(selection, payload=new_payload, from_step=from_step)
+    await change(runtime, "replay", selection, as_json, delay=delay, reason=reason, **options)
 
 
 def check_single_run_options(selection: Selection, **options: Any) -> dict[str, Any]:
@@ -364,12 +361,6 @@ def check_single_run_options(selection: Selection, **options: Any) -> dict[str, 
         name = next(iter(specified)).replace("_", "-")
         raise InvalidOption(f"--{name} requires a run ID and cannot be used with a filter.")
     return specified
-
-
-async def replay_one(runs: Runs, run_id: str, **options: Any) -> Run:
-    """Replay a run and return the new run."""
-    handle = await runs.replay(run_id, **options)
-    return await handle.run()
 
 
 @app.command()
@@ -426,7 +417,7 @@ async def reschedule(
     if (at is None) != now:
         raise InvalidOption("Specify either --now or --at, such as --at 5m.")
     run_at = parse_time("--at", "now" if at is None else at, future=True)
-    await change(runtime, "reschedule", selection, Runs.reschedule, Runs.reschedule_many, as_json, run_at=run_at)
+    await change(runtime, "reschedule", selection, as_json, run_at=run_at)
 
 
 @app.command()
@@ -437,7 +428,7 @@ async def delete(runtime: Runtime, selection: Selection, as_json: JsonOption = F
 
     Without --state, a filter selects only finished runs.
     """
-    await change(runtime, "delete", selection, Runs.delete, Runs.delete_many, as_json)
+    await change(runtime, "delete", selection, as_json)
 
 
 @app.command()

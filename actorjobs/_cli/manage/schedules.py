@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import JsonOption, with_client
-from actorjobs._cli.output import print_json, print_line, print_list
+from actorjobs._cli.output import print_json, print_line, print_list, print_result
 from actorjobs._model.cron import Cron, load_zone
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import ScheduleInfo
@@ -32,10 +32,7 @@ async def list_schedules(runtime: Runtime, as_json: JsonOption = False) -> None:
 async def run(runtime: Runtime, name: Name, as_json: JsonOption = False) -> None:
     """Dispatch a schedule's job now, without changing its next scheduled time."""
     handle = await runtime.schedules.run_now(name)
-    if as_json:
-        print_json({"id": handle.id})
-    else:
-        print_line(f"run {handle.id}")
+    print_result({"id": handle.id}, f"run {handle.id}", as_json)
 
 
 @app.command()
@@ -69,10 +66,7 @@ async def delete(
 ) -> None:
     """Delete a schedule, but keep its runs."""
     await runtime.schedules.delete(name, force=force)
-    if as_json:
-        print_json({"deleted": name})
-    else:
-        print_line(f"Deleted schedule {name}.")
+    print_result({"deleted": name}, f"Deleted schedule {name}.", as_json)
 
 
 @app.command("next")

@@ -10,11 +10,10 @@ import typer
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.limits import Limits
 from actorjobs._admin.operators.tenants import TenantData
-from actorjobs._admin.runs import Runs
 from actorjobs._cli.confirm import change, confirm, report_result, show_progress
-from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
-from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_rate, print_limits
-from actorjobs._cli.output import print_error, print_json, print_line
+from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
+from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
+from actorjobs._cli.output import print_error, print_json, print_result
 from actorjobs._cli.selection import Selection
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.partitions import limit_key
@@ -22,13 +21,11 @@ from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import LimitUsage
 from actorjobs._support.text import plural
-from actorjobs.errors import InvalidOption
 
 app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TENANT", help="The name of the tenant.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the affected runs without changing anything.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 
 
 @app.command()
@@ -52,16 +49,8 @@ async def limit(
     as_json: JsonOption = False,
 ) -> None:
     """Set a concurrency limit or a rate limit for a tenant."""
-    count, per = parse_rate(rate)
-    if concurrency is None and count is None:
-        raise InvalidOption(
-            "Specify --concurrency or --rate. To remove both, use `actorjobs limits clear tenant=NAME`."
-        )
-
-    def work(limits: Limits, key: str) -> Awaitable[LimitUsage]:
-        return limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
-
-    await _change_limit(runtime, name, dry_run, as_json, work)
+    rule = parse_limit(concurrency, rate, "To remove both, use `actorjobs limits clear tenant=NAME`.")
+    await _change_limit(runtime, name, dry_run, as_json, lambda limits, key: limits.set(key, **rule, reason=reason))
 
 
 @app.command()
@@ -83,7 +72,7 @@ async def cancel(
 ) -> None:
     """Cancel all of a tenant's waiting and running runs."""
     selection = Selection(tenant=name, dry_run=dry_run, yes=yes)
-    await change(runtime, "cancel", selection, Runs.cancel, Runs.cancel_many, as_json, reason=reason)
+    await change(runtime, "cancel", selection, as_json, reason=reason)
 
 
 @app.command()
@@ -160,8 +149,5 @@ async def _print_counts(runtime: Runtime, name: str, as_json: bool) -> None:
     """Print the number of the tenant's runs in each state."""
     counts = await get_admin(runtime).reports.count_by_state(tenant=name)
     states = {state.value: count for state, count in counts.items() if count}
-    if as_json:
-        print_json(states)
-    else:
-        summary = ", ".join(f"{count} {state}" for state, count in states.items())
-        print_line(f"Tenant {name}: {summary or 'no runs'}. Nothing was changed.")
+    summary = ", ".join(f"{count} {state}" for state, count in states.items())
+    print_result(states, f"Tenant {name}: {summary or 'no runs'}. Nothing was changed.", as_json)

@@ -85,12 +85,8 @@ def worker(
 
     def build_command(index: int) -> list[str]:
         """Build the command-line arguments for a worker process."""
-        arguments = [
-            "worker",
-            *([app_name] if app_name else []),
-            f"--log-level={log_level}",
-            f"--log-format={log_format}",
-        ]
+        arguments = ["worker", app_name] if app_name else ["worker"]
+        arguments += [f"--log-level={log_level}", f"--log-format={log_format}"]
         if log_attempts is not None:
             arguments.append("--log-attempts" if log_attempts else "--no-log-attempts")
         arguments += [f"--queues={text}" for text in queues or []]
@@ -110,34 +106,22 @@ def worker(
     if log_attempts is not None:  # The application's `dictConfig` would reset an earlier level.
         attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 
-    def run_process(index: int) -> int:
-        """Run one worker process and return its exit status."""
-        options = WorkerOptions(
-            queues=selected_queues,
-            burst=burst,
-            time_limit=None if is_supervised else time_limit,
-            health_port=health_port and health_port + index,
-            metrics_port=metrics_port and metrics_port + index,
-            service_name=get_service_name(app_name),
-        )
-        return run_worker(runtime, options)
-
+    options = WorkerOptions(
+        queues=selected_queues,
+        burst=burst,
+        time_limit=time_limit,
+        health_port=health_port,
+        metrics_port=metrics_port,
+        service_name=get_service_name(app_name),
+        processes=processes,
+        max_memory=max_memory,
+        freeze_timeout=freeze_timeout,
+    )
     if is_supervised:
         from actorjobs._cli.worker.supervisor import run_supervisor  # type: ignore[attr-defined, unused-ignore]
 
-        raise typer.Exit(
-            run_supervisor(
-                runtime.settings,
-                processes,
-                run_process,
-                build_command,
-                burst=burst,
-                time_limit=time_limit,
-                max_memory=max_memory,
-                freeze_timeout=freeze_timeout,
-            )
-        )
-    raise typer.Exit(run_process(0))
+        raise typer.Exit(run_supervisor(runtime, options, build_command))
+    raise typer.Exit(run_worker(runtime, options))
 
 
 def _run_reloading(command: list[str]) -> int:

@@ -18,7 +18,7 @@ from typing import Final
 
 from anyio import CapacityLimiter
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, OVER_MEMORY, run_on_uvloop
+from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, OVER_MEMORY, run_on_uvloop
 from actorjobs._compat.processes import clear_exit_handlers
 from actorjobs._isolation.forking import reseed_numpy
 from actorjobs._runtime.broker import open_notifier
@@ -123,7 +123,7 @@ class Parent:
         """Spawn `actorjobs` with these arguments and return the child's PID."""
         # os.posix_spawn cannot start a session if Python was built for an old glibc, as on conda-forge.
         process = subprocess.Popen(
-            [sys.executable, "-m", "actorjobs", *arguments],
+            [*COMMAND, *arguments],
             env=os.environ | {CHILD_VARIABLE: "1"},
             stdin=self.pipes[index].reader,
             start_new_session=True,

@@ -13,11 +13,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from actorjobs._brokers.notifier import POLICY_COMPONENT
+from actorjobs._cli.main import EXIT_FAILURE
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._engine.events import Subscriber
@@ -48,7 +49,6 @@ logger = logging.getLogger("actorjobs.worker")
 
 T = TypeVar("T")
 
-EXIT_FAILING = 1
 EXIT_FORCED = 3
 """The exit status after a second signal has cut the graceful shutdown short."""
 
@@ -63,12 +63,13 @@ IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
 OVER_MEMORY = b"m"
 """The supervisor's notice that it is restarting the process for its memory use."""
+COMMAND = (sys.executable, "-m", "actorjobs")
 CHILD_VARIABLE = "ACTORJOBS_PARENT_PIPE"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The per-process options of `actorjobs worker`."""
+    """The options of `actorjobs worker`. Times are in seconds, and `max_memory` is in megabytes."""
 
     queues: Mapping[str, int | None] | None = None
     burst: bool = False
@@ -76,6 +77,15 @@ class WorkerOptions:
     health_port: int | None = None
     metrics_port: int | None = None
     service_name: str = "actorjobs"
+    processes: int = 1
+    max_memory: int | None = None
+    freeze_timeout: float | None = None
+
+    def for_process(self, index: int) -> WorkerOptions:
+        """Return the options of a supervised process. The supervisor enforces the time limit."""
+        health_port = self.health_port and self.health_port + index
+        metrics_port = self.metrics_port and self.metrics_port + index
+        return replace(self, time_limit=None, health_port=health_port, metrics_port=metrics_port)
 
 
 def parse_queues(values: list[str]) -> dict[str, int | None] | None:
@@ -243,7 +253,8 @@ class _WorkerProcess:
             self._lease = None if worker is None else worker.lease
             self._is_started = True
             freeze_gc()
-            status_line = f"Worker started: queues={','.join(self._runtime.statistics())} store={self._store_url}"
+            queues = ",".join(self._runtime.statistics())
+            status_line = f"Worker started: queues={queues} store={self._runtime.store.url}"
             logger.info("%s", status_line)
             self._notifier.ready(status_line)
             await self._wait_until_done()
@@ -299,10 +310,6 @@ class _WorkerProcess:
         timer = threading.Timer(FORCE_STOP_TIMEOUT, _exit_now, (EXIT_FORCED,))
         timer.daemon = True
         timer.start()
-
-    @property
-    def _store_url(self) -> str:
-        return self._runtime.store.url
 
     @property
     def _grace(self) -> float:
@@ -380,5 +387,5 @@ class _WorkerProcess:
             await self._runtime.close()
         except PoolsFailing as error:
             logger.error("%s", error)
-            return EXIT_FAILING
+            return EXIT_FAILURE
         return EXIT_FORCED if self._signals > 1 else 0

@@ -10,7 +10,6 @@ import asyncio
 import importlib.util
 import logging
 import os
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +17,7 @@ from pathlib import Path
 # The annotation of awatch's unused stop_event parameter refers to a library that is not installed.
 from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, exit_status
+from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, exit_status
 from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
@@ -135,9 +134,7 @@ async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
     gracefully.
     """
     return await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "actorjobs",
+        *COMMAND,
         *arguments,
         stdin=asyncio.subprocess.PIPE,
         env=os.environ | {CHILD_VARIABLE: "1"},

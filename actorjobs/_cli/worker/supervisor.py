@@ -14,15 +14,16 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from actorjobs._cli.main import EXIT_USAGE
 from actorjobs._cli.worker.forking import Parent, import_drivers
-from actorjobs._cli.worker.process import exit_status, flush_open_files, freeze_gc
+from actorjobs._cli.worker.process import WorkerOptions, exit_status, flush_open_files, freeze_gc, run_worker
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._isolation.child.resource_limits import resident_memory
 from actorjobs._isolation.forking import find_fork_hazard
-from actorjobs.config import Settings
+from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.worker")
@@ -33,45 +34,26 @@ HEALTHY_AFTER_SECONDS = 30.0
 STARTUP_SECONDS = 5.0
 POLL_INTERVAL = 0.5
 MEGABYTE = 1_000_000
-EXIT_USAGE = 2
 _KILLED_BY_SIGTERM = 128 + signal.SIGTERM
 
 
-def run_supervisor(
-    settings: Settings,
-    processes: int,
-    target: Callable[[int], int],
-    command: Callable[[int], list[str]],
-    *,
-    burst: bool = False,
-    time_limit: float | None = None,
-    max_memory: int | None = None,
-    freeze_timeout: float | None = None,
-) -> int:
+def run_supervisor(runtime: Runtime, options: WorkerOptions, command: Callable[[int], list[str]]) -> int:
     """Supervise worker processes until a signal arrives, and return the worst status.
 
-    Args:
-        settings: The application's settings, which decide the drivers to preload.
-        processes: The number of worker processes.
-        target: Runs the worker with a given index and returns its exit status.
-        command: Builds the `actorjobs` arguments for the worker with a given index.
-            Used instead of `target` if forking is unsafe.
-        burst: Do not replace a process that exits because it has no work left.
-        time_limit: Stop all processes gracefully after this many seconds.
-        max_memory: Replace a process that uses more than this many megabytes.
-        freeze_timeout: Kill and replace a process that is frozen for this many seconds.
+    If forking is unsafe, `command` builds the `actorjobs` arguments for the worker with
+    a given index.
 
     Raises:
         InvalidOption: The supervisor's own memory use already reaches `max_memory`.
     """
-    import_drivers(settings)
+    import_drivers(runtime.settings)
     megabytes = resident_memory(os.getpid()) // MEGABYTE
-    if max_memory is not None and megabytes >= max_memory:
+    if options.max_memory is not None and megabytes >= options.max_memory:
         raise InvalidOption(
-            f"--max-memory {max_memory} is too low. Importing the application already uses {megabytes} MB."
+            f"--max-memory {options.max_memory} is too low. Importing the application already uses {megabytes} MB."
         )
     hazard = find_fork_hazard()
-    parent = Parent(processes)
+    parent = Parent(options.processes)
     if hazard is None:
         flush_open_files()  # Otherwise each child would flush its own copy of the buffers.
         freeze_gc()
@@ -83,12 +65,11 @@ def run_supervisor(
         )
 
     def start(index: int) -> int:
-        return parent.fork(index, lambda: target(index)) if hazard is None else parent.spawn(index, command(index))
+        if hazard is not None:
+            return parent.spawn(index, command(index))
+        return parent.fork(index, lambda: run_worker(runtime, options.for_process(index)))
 
-    slots = [_Slot(index) for index in range(processes)]
-    return _Supervisor(
-        slots, parent, start, burst=burst, time_limit=time_limit, max_memory=max_memory, freeze_timeout=freeze_timeout
-    ).run()
+    return _Supervisor(options, parent, start).run()
 
 
 @dataclass(slots=True)
@@ -125,26 +106,14 @@ class _Slot:
 
 
 class _Supervisor:
-    def __init__(
-        self,
-        slots: Sequence[_Slot],
-        parent: Parent,
-        start: Callable[[int], int],
-        *,
-        burst: bool,
-        time_limit: float | None,
-        max_memory: int | None,
-        freeze_timeout: float | None,
-    ) -> None:
-        self._freeze_timeout = freeze_timeout
+    def __init__(self, options: WorkerOptions, parent: Parent, start: Callable[[int], int]) -> None:
+        self._options = options
         self._pinged_at = time.monotonic()
-        self._slots = slots
+        self._slots = [_Slot(index) for index in range(options.processes)]
         self._parent = parent
         self._start = start
-        self._is_burst = burst
-        self._deadline = None if time_limit is None else time.monotonic() + time_limit
+        self._deadline = None if options.time_limit is None else time.monotonic() + options.time_limit
         self._is_out_of_time = False
-        self._max_memory = max_memory
         self._notifier = SystemdNotifier()
 
     def run(self) -> int:
@@ -197,7 +166,7 @@ class _Supervisor:
             status = 0  # The signal arrived before the handlers were installed, so no run had started.
         slot.pid = None
         slot.status = status
-        slot.should_run = status != 0 or slot.signals > 0 or not self._is_burst
+        slot.should_run = status != 0 or slot.signals > 0 or not self._options.burst
         if self._stop_requests or not slot.should_run or slot.signals:
             return
         if time.monotonic() - slot.started_at > HEALTHY_AFTER_SECONDS:
@@ -209,7 +178,8 @@ class _Supervisor:
 
     def _kill_frozen(self) -> None:
         """Kill the processes that have not answered a ping within the freeze timeout."""
-        if self._freeze_timeout is None:
+        timeout = self._options.freeze_timeout
+        if timeout is None:
             return
         now = time.monotonic()
         elapsed = min(now - self._pinged_at, 2 * POLL_INTERVAL)  # The supervisor may have been paused too.
@@ -222,20 +192,18 @@ class _Supervisor:
                 slot.frozen_seconds = 0.0
             elif slot.has_answered:  # Importing the application may take any length of time.
                 slot.frozen_seconds += elapsed
-            if slot.frozen_seconds >= self._freeze_timeout:
-                logger.error(
-                    "Worker process %d has been frozen for %g s; killing it", slot.index + 1, self._freeze_timeout
-                )
+            if slot.frozen_seconds >= timeout:
+                logger.error("Worker process %d has been frozen for %g s; killing it", slot.index + 1, timeout)
                 slot.frozen_seconds = 0.0
                 os.killpg(slot.pid, signal.SIGKILL)  # Its subprocesses would overlap with the next attempts.
 
     def _recycle_oversized(self) -> None:
         """Gracefully restart processes that exceed the memory limit, one at a time."""
-        if self._max_memory is None or not all(slot.is_stable for slot in self._slots if slot.should_run):
+        if self._options.max_memory is None or not all(slot.is_stable for slot in self._slots if slot.should_run):
             return
         for slot in self._slots:
             megabytes = resident_memory(slot.pid) // MEGABYTE if slot.pid else 0
-            if megabytes > self._max_memory:
+            if megabytes > self._options.max_memory:
                 message = "Worker process %d is using %d MB; restarting it after its runs finish"
                 logger.warning(message, slot.index + 1, megabytes)
                 self._parent.pipes[slot.index].report_over_memory()

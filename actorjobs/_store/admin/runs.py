@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -125,6 +125,13 @@ class RunStore(Repository):
         loaded = await read(lambda connection: self._context.fetch_runs(connection, query, parameters))
         by_id = {run.id: run for run in loaded}
         return [by_id.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
+
+    async def pages(self, where: RunFilter, size: int) -> AsyncIterator[RunPage]:
+        """Yield all matching runs page by page, oldest first. A page may be empty."""
+        page = None
+        while page is None or page.cursor is not None:
+            page = await self.list(where, limit=size, cursor=None if page is None else page.cursor, oldest_first=True)
+            yield page
 
     async def get_existing(self, run_ids: Sequence[str], *, omit_large: bool = False) -> Sequence[Run]:
         """Fetch runs in the order of `run_ids`, skipping any that do not exist."""

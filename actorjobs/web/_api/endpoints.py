@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Literal, TypeAlias, cast
+from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
 
 import orjson
 from pydantic import BaseModel, Field, ValidationError
@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
-from actorjobs._admin.runs import MAX_PAGE_SIZE, dispatch_replay
+from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.runtime import get_admin, get_definitions
@@ -23,20 +23,19 @@ from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
-from actorjobs.web._actions import parse_due_time
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._data import describe_missing_run
 from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
 from actorjobs.web._pages.errors import load_error_groups
-from actorjobs.web._pages.forms import decode_payload
 from actorjobs.web._pages.limits import set_limit
 from actorjobs.web._pages.queues import require_queue
-from actorjobs.web._pages.runs import search_runs
+from actorjobs.web._pages.runs import replay_edited, search_runs
 from actorjobs.web._pages.schedules import require_schedule
-from actorjobs.web._render.redaction import restore_secrets
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import explain_unknown_filters
+
+B = TypeVar("B", bound=Body)
 
 PREFIX: Final = "/api/v1"
 
@@ -169,7 +168,7 @@ class OperationProgress(BaseModel):
     error: str | None = Field(description="The reason that the operation did not complete, if any.")
 
 
-async def _parse_body(ctx: RequestContext, model: type[Any]) -> Any:
+async def _parse_body(ctx: RequestContext, model: type[B]) -> B:
     limit = MAX_BODY_BYTES
     if "payload" in model.model_fields:
         # A client that escapes non-ASCII characters sends up to three times the stored size.
@@ -266,7 +265,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     # Check the scope first, because the error for an unknown job would reveal which jobs exist.
     if scope.jobs is not None and body.job not in scope.jobs:
         raise scope.denied_error()
-    options = {name: getattr(body, name) for name in ("queue", "delay", "priority", "tags", "tenant")}
+    options = body.model_dump(exclude={"job", "payload"})
     options["idempotency_key"] = ctx.request.headers.get("idempotency-key")
     overrides: Any = {name: value for name, value in options.items() if value is not None}
     envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
@@ -282,9 +281,7 @@ async def update_run(ctx: RequestContext) -> Any:
     actions.require_action(ctx, action)
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, RunActionBody)
-    await actions.apply_action(
-        ctx, action, run, reason=body.reason, at=body.at, children=body.children, force=body.force
-    )
+    await actions.apply_action(ctx, action, run, **body.model_dump())
     return None if action == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
 
 
@@ -294,13 +291,10 @@ async def replay_run(ctx: RequestContext) -> Any:
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, ReplayBody)
     if body.payload is None:
-        new_id = await dispatch_replay(ctx.runtime.runs, run.id, reason=body.reason)
+        new_id = (await ctx.runtime.runs.replay(run.id, reason=body.reason)).id
     else:
         actions.require_edit_permission(ctx)
-        [redacted] = await ctx.redactor.redact([run])
-        definition = get_definitions(ctx.runtime)[run.job]
-        payload = restore_secrets(body.payload, redacted.payload, run.payload)
-        new_id = await actions.replay_edited(ctx, run, lambda: decode_payload(definition, payload), body.reason)
+        new_id = await replay_edited(ctx, run, lambda: body.payload, body.reason)
     return {"id": new_id, "existing": False}
 
 
@@ -313,13 +307,12 @@ async def reveal_secrets(ctx: RequestContext) -> Any:
     return await ctx.redactor.reveal(ctx.request.path_params["id"], body.reason)
 
 
-async def send_message(ctx: RequestContext) -> Any:
+async def send_message(ctx: RequestContext) -> None:
     """Send a message to a run."""
     require(ctx.user, "send")
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, MessageBody)
     await ctx.runtime.runs.send(run.id, body.name, body.value, key=body.key)
-    return None
 
 
 async def start_operation(ctx: RequestContext) -> Any:
@@ -333,12 +326,7 @@ async def start_operation(ctx: RequestContext) -> Any:
     if body.dry_run:
         return {"matched": await actions.count_eligible(ctx, body.action, criteria)}
     operation_id = await actions.start_operation(
-        ctx,
-        body.action,
-        criteria=criteria,
-        reason=body.reason,
-        run_at=parse_due_time(body.at),
-        rate=body.rate,
+        ctx, body.action, criteria, reason=body.reason, at=body.at, rate=body.rate
     )
     return {"operation": operation_id}
 
@@ -392,7 +380,7 @@ async def list_schedules(ctx: RequestContext) -> Any:
     return await ctx.redactor.redact_schedules(filter(ctx.scope.contains, await ctx.runtime.schedules.list()))
 
 
-async def delete_schedule(ctx: RequestContext) -> Any:
+async def delete_schedule(ctx: RequestContext) -> None:
     """Delete a schedule, but keep its runs.
 
     This requires the `queues` and `delete` permissions. A schedule that is declared in
@@ -400,7 +388,6 @@ async def delete_schedule(ctx: RequestContext) -> Any:
     """
     require(ctx.user, "delete")
     await ctx.runtime.schedules.delete(await require_schedule(ctx))
-    return None
 
 
 async def list_error_groups(ctx: RequestContext) -> Any:
@@ -413,62 +400,34 @@ async def get_openapi(ctx: RequestContext) -> Any:
     return build_document(ctx.render.url(PREFIX), ENDPOINTS)
 
 
-_RUN_PATH: Final = "/runs/{id}"
+_SEARCH_QUERY: Final = {"q": ("string", _SEARCH_DESCRIPTION)}
+_PAGE_QUERY: Final = {
+    "limit": ("integer", "The page size, from 1 to 1,000. The default is 50."),
+    "cursor": ("string", "The cursor that the previous page returned."),
+}
+_LOGS_QUERY = {"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")}
 ENDPOINTS: Final[Sequence[Endpoint]] = (
-    Endpoint(
-        method="GET",
-        path="/runs",
-        handler=list_runs,
-        response_type=RunList,
-        query={
-            "q": ("string", _SEARCH_DESCRIPTION),
-            "limit": ("integer", "The page size, from 1 to 1,000. The default is 50."),
-            "cursor": ("string", "The cursor that the previous page returned."),
-        },
-    ),
-    Endpoint(
-        method="POST",
-        path="/runs",
-        handler=dispatch_run,
-        response_type=DispatchResponse,
-        body=DispatchBody,
-        is_idempotent=True,
-    ),
-    Endpoint(
-        method="GET",
-        path="/counts",
-        handler=count_runs,
-        response_type=RunCounts,
-        query={"q": ("string", _SEARCH_DESCRIPTION)},
-    ),
-    Endpoint(method="POST", path="/bulk", handler=start_operation, response_type=BulkResponse, body=BulkActionBody),
-    Endpoint(method="GET", path="/operations/{id}", handler=get_operation, response_type=OperationProgress),
-    Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run, requires_view=False),
-    Endpoint(method="GET", path=_RUN_PATH + "/history", handler=get_history, response_type=list[HistoryEntry]),
-    Endpoint(
-        method="GET",
-        path=_RUN_PATH + "/logs",
-        handler=get_logs,
-        response_type=list[LogLine],
-        query={"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")},
-    ),
-    Endpoint(method="GET", path=_RUN_PATH + "/explain", handler=explain_run, response_type=ExplanationResponse),
-    Endpoint(
-        method="POST", path=_RUN_PATH + "/replay", handler=replay_run, response_type=DispatchResponse, body=ReplayBody
-    ),
-    Endpoint(method="POST", path=_RUN_PATH + "/messages", handler=send_message, response_type=None, body=MessageBody),
-    Endpoint(method="POST", path=_RUN_PATH + "/reveal", handler=reveal_secrets, response_type=Run, body=RevealBody),
-    Endpoint(
-        method="POST", path=_RUN_PATH + "/{action}", handler=update_run, response_type=Run | None, body=RunActionBody
-    ),
-    Endpoint(method="GET", path="/queues", handler=list_queues, response_type=list[QueueInfo]),
-    Endpoint(method="PATCH", path="/queues/{name}", handler=update_queue, response_type=QueueInfo, body=QueueSettings),
-    Endpoint(method="GET", path="/limits", handler=list_limits, response_type=list[LimitUsage]),
-    Endpoint(method="PUT", path="/limits", handler=update_limit, response_type=LimitUsage, body=LimitSettings),
-    Endpoint(method="GET", path="/schedules", handler=list_schedules, response_type=list[ScheduleInfo]),
-    Endpoint(method="DELETE", path="/schedules/{name}", handler=delete_schedule, response_type=None),
-    Endpoint(method="GET", path="/errors", handler=list_error_groups, response_type=list[ErrorGroup]),
-    Endpoint(method="GET", path="/openapi.json", handler=get_openapi, response_type=dict[str, Any]),
+    Endpoint("GET", "/runs", list_runs, RunList, query=_SEARCH_QUERY | _PAGE_QUERY),
+    Endpoint("POST", "/runs", dispatch_run, DispatchResponse, body=DispatchBody, is_idempotent=True),
+    Endpoint("GET", "/counts", count_runs, RunCounts, query=_SEARCH_QUERY),
+    Endpoint("POST", "/bulk", start_operation, BulkResponse, body=BulkActionBody),
+    Endpoint("GET", "/operations/{id}", get_operation, OperationProgress),
+    Endpoint("GET", "/runs/{id}", get_run, Run, requires_view=False),
+    Endpoint("GET", "/runs/{id}/history", get_history, list[HistoryEntry]),
+    Endpoint("GET", "/runs/{id}/logs", get_logs, list[LogLine], query=_LOGS_QUERY),
+    Endpoint("GET", "/runs/{id}/explain", explain_run, ExplanationResponse),
+    Endpoint("POST", "/runs/{id}/replay", replay_run, DispatchResponse, body=ReplayBody),
+    Endpoint("POST", "/runs/{id}/messages", send_message, None, body=MessageBody),
+    Endpoint("POST", "/runs/{id}/reveal", reveal_secrets, Run, body=RevealBody),
+    Endpoint("POST", "/runs/{id}/{action}", update_run, Run | None, body=RunActionBody),
+    Endpoint("GET", "/queues", list_queues, list[QueueInfo]),
+    Endpoint("PATCH", "/queues/{name}", update_queue, QueueInfo, body=QueueSettings),
+    Endpoint("GET", "/limits", list_limits, list[LimitUsage]),
+    Endpoint("PUT", "/limits", update_limit, LimitUsage, body=LimitSettings),
+    Endpoint("GET", "/schedules", list_schedules, list[ScheduleInfo]),
+    Endpoint("DELETE", "/schedules/{name}", delete_schedule, None),
+    Endpoint("GET", "/errors", list_error_groups, list[ErrorGroup]),
+    Endpoint("GET", "/openapi.json", get_openapi, dict[str, Any]),
 )
 
 
@@ -484,9 +443,6 @@ def _encode_fallback(value: Any) -> Any:
 def problem_response(status: int, detail: str) -> Response:
     """Build an error response with RFC 9457 problem details."""
     titles = {401: "Unauthorized", 403: "Forbidden", 404: "Not Found", 409: "Conflict", 413: "Content Too Large"}
-    body = {
-        "title": titles.get(status, "Unavailable" if status >= 500 else "Bad request"),
-        "status": status,
-        "detail": detail,
-    }
+    title = titles.get(status, "Unavailable" if status >= 500 else "Bad request")
+    body = {"title": title, "status": status, "detail": detail}
     return Response(orjson.dumps(body), status, media_type="application/problem+json")

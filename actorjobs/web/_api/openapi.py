@@ -27,7 +27,7 @@ class Body(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     """An API operation.
 
@@ -37,7 +37,7 @@ class Endpoint:
     method: str
     path: str
     handler: Handler
-    response_type: Any = None
+    response_type: Any
     body: type[Body] | None = None
     is_idempotent: bool = False
     """Whether the endpoint accepts an `Idempotency-Key` header."""

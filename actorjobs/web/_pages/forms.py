@@ -40,21 +40,11 @@ class Field:
     options: Sequence[str] = ()
 
 
-def build_fields(
-    definition: Definition | None, payload: Any, form: Mapping[str, Sequence[str]] | None = None
-) -> list[Field]:
-    """Build one input per payload property, filled from `form` or else from `payload`.
+def build_fields(schema: Mapping[str, Any], payload: Any, form: Mapping[str, Sequence[str]] | None) -> list[Field]:
+    """Build one input per property of a JSON Schema, filled from `form` or else from `payload`.
 
-    If the job is not registered or its payload is not an object with properties, the
-    result is a single JSON input.
+    If the payload is not an object with properties, the result is a single JSON input.
     """
-    return build_schema_fields(payload_schema(definition) if definition is not None else {}, payload, form)
-
-
-def build_schema_fields(
-    schema: Mapping[str, Any], payload: Any, form: Mapping[str, Sequence[str]] | None = None
-) -> list[Field]:
-    """Build the inputs for a JSON Schema. See `build_fields`."""
     properties = cast("dict[str, dict[str, Any]]", schema.get("properties") or {})
     submitted = {name: texts[0] for name, texts in (form or {}).items()}
     if not properties or not isinstance(payload, Mapping | None):

@@ -79,6 +79,6 @@ async def show_job(ctx: RequestContext) -> Response:
         status=422 if error_message else 200,
         job=definition,
         schema=payload_schema(definition),
-        fields=build_fields(definition, None, form),
+        fields=build_fields(payload_schema(definition), None, form),
         error_message=error_message,
     )

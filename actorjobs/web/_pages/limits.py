@@ -31,16 +31,7 @@ async def update_limit(ctx: RequestContext) -> Response:
     """Apply the limit form. Blank fields are treated as not set."""
     form = await ctx.form()
 
-    def parse_field(name: str) -> int | None:
-        text = form_value(form, name)
-        return None if text is None else parse_int(text)
-
-    await set_limit(
-        ctx,
-        form_value(form, "key") or "",
-        concurrency=parse_field("concurrency"),
-        rate=parse_field("rate"),
-        per=parse_field("per"),
-        reason=form_value(form, "reason"),
-    )
+    texts = {name: form_value(form, name) for name in ("concurrency", "rate", "per")}
+    numbers = {name: None if text is None else parse_int(text) for name, text in texts.items()}
+    await set_limit(ctx, form_value(form, "key") or "", **numbers, reason=form_value(form, "reason"))
     return ctx.render.redirect("/limits")

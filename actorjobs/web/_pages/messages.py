@@ -18,7 +18,7 @@ from actorjobs._runtime.runtime import get_definitions
 from actorjobs.errors import PayloadInvalid, ResultInvalid, RunStateConflict
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value
-from actorjobs.web._pages.forms import Field, build_schema_fields, parse_payload
+from actorjobs.web._pages.forms import Field, build_fields, parse_payload
 from actorjobs.web._render.redaction import strip_secret_defaults
 from actorjobs.web._request import RequestContext
 
@@ -64,7 +64,7 @@ def _build_form(
     fields: list[Field] = []
     if (kind := _find_declared_type(ctx, run, name)) is not None:
         schema = strip_secret_defaults(kind.json_schema(), kind.hidden_fields)
-        fields = build_schema_fields(schema, None, submitted) if schema.get("properties") else []
+        fields = build_fields(schema, None, submitted) if schema.get("properties") else []
     return MessageForm(name=name, key=key, fields=fields, value=form_value(submitted, "value") or "")
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -12,10 +12,9 @@ from starlette.responses import Response
 
 from actorjobs._admin.diagnostics.doctor import AlertFinding
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
-from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._model.run import RunState
 from actorjobs._store.records import AttemptStats, QueueInfo
-from actorjobs._store.reports import AuditEntry, ErrorGroup, QueueCounts, active_metadata
+from actorjobs._store.reports import AuditEntry, QueueCounts, active_metadata
 from actorjobs._store.search.statistics import MINUTE, bucket_starts
 from actorjobs.web._auth.permissions import Permission
 from actorjobs.web._pages.errors import load_error_groups
@@ -95,8 +94,7 @@ async def show_overview(ctx: RequestContext) -> Response:
     minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
     stats = await ctx.data.recent_stats(CHART_MINUTES)
     queue_stats = [bucket for bucket in stats if queue in (None, bucket.queue)]
-    succeeded = _sum_by_minute(queue_stats, "succeeded", minutes)
-    failed = _sum_by_minute(queue_stats, "failed", minutes)
+    succeeded, failed = _sum_by_minute(queue_stats, minutes)
     waiting = await _load_backlog_series(ctx, rows, queue, minutes)
     description = (
         f"{queue or 'All queues'}, per minute since {ctx.render.clock(minutes[0], short=True)}: "
@@ -132,8 +130,7 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
     for name, counts in backlog.queues.items():
         if not ctx.scope.has_queue(name):
             continue
-        succeeded = _sum_by_minute(stats[name], "succeeded", minutes)
-        failed = _sum_by_minute(stats[name], "failed", minutes)
+        succeeded, failed = _sum_by_minute(stats[name], minutes)
         description = f"{name}, last hour: {sum(succeeded)} succeeded, {sum(failed)} failed"
         throughput = _compute_throughput(stats[name], now)
         is_paused = name in settings and settings[name].is_paused
@@ -151,11 +148,14 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
     return rows
 
 
-def _sum_by_minute(stats: Sequence[AttemptStats], field: str, minutes: Sequence[datetime]) -> list[int]:
-    totals: defaultdict[datetime | None, int] = defaultdict(int)
+def _sum_by_minute(stats: Sequence[AttemptStats], minutes: Sequence[datetime]) -> tuple[list[int], list[int]]:
+    """Return the numbers of successful and of failed attempts per minute."""
+    succeeded = Counter[datetime | None]()
+    failed = Counter[datetime | None]()
     for bucket in stats:
-        totals[bucket.at] += getattr(bucket, field)
-    return [totals[at] for at in minutes]
+        succeeded[bucket.at] += bucket.succeeded
+        failed[bucket.at] += bucket.failed
+    return [succeeded[at] for at in minutes], [failed[at] for at in minutes]
 
 
 def _compute_throughput(stats: Sequence[AttemptStats], now: datetime) -> float:
@@ -208,15 +208,11 @@ async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[t
     def total(name: str) -> int:
         return sum(getattr(row.counts, name) for row in rows)
 
-    oldest = max((row.counts.oldest_age for row in rows if row.counts.ready), default=0.0)
+    oldest = format_duration(max((row.counts.oldest_age for row in rows if row.counts.ready), default=0.0))
     day_stats = await ctx.data.last_day_stats()
     causes = len(await load_error_groups(ctx)) if total("dead_lettered") else 0
     return [
-        (
-            RunState.QUEUED,
-            total("ready") - total("ready_retries"),
-            f"oldest {format_duration(oldest)}" if total("ready") else "",
-        ),
+        (RunState.QUEUED, total("ready") - total("ready_retries"), f"oldest {oldest}" if total("ready") else ""),
         (RunState.RUNNING, total("running"), f"of {plural(sum(row.slots for row in rows), 'slot')}"),
         (RunState.RETRYING, total("retrying") + total("ready_retries"), ""),
         (RunState.SCHEDULED, total("scheduled"), ""),
@@ -240,10 +236,7 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
     for row in rows:
         if row.is_paused:
             yield _build_paused_queue_alert(row, pauses, ctx)
-    labels = await ctx.data.job_labels()
-    for alert in _build_dead_letter_alerts(
-        ctx, labels, await load_error_groups(ctx), await ctx.data.recent_stats(CHART_MINUTES)
-    ):
+    async for alert in _find_dead_letter_alerts(ctx):
         yield alert
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
@@ -313,11 +306,11 @@ def _describe_pause(pauses: Sequence[AuditEntry], target: str, reason: str | Non
     return f"{prefix}: {reason}" if reason else f"{prefix}. No reason was given."
 
 
-def _build_dead_letter_alerts(
-    ctx: RequestContext, labels: JobLabels, groups: Sequence[ErrorGroup], stats: Sequence[AttemptStats]
-) -> Iterator[Alert]:
+async def _find_dead_letter_alerts(ctx: RequestContext) -> AsyncIterator[Alert]:
     """Yield an alert for each error group that has dead letters."""
-    for group in groups:
+    labels = await ctx.data.job_labels()
+    stats = await ctx.data.recent_stats(CHART_MINUTES)
+    for group in await load_error_groups(ctx):
         if not group.dead_lettered:
             continue
         title = labels.title(group.job)

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.explain import (
-    AWAITING_MESSAGE,
-    CANCELING,
-    SLEEPING,
-)
+from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, CANCELING, SLEEPING, find_resumptions
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
@@ -27,14 +23,14 @@ from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.web import _actions as actions
-from actorjobs.web._actions import allowed_actions, parse_due_time
+from actorjobs.web._actions import allowed_actions
 from actorjobs.web._http import form_value, parse_int
-from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload
+from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload, payload_schema
 from actorjobs.web._pages.messages import build_message_forms, find_awaited_messages
 from actorjobs.web._pages.run_table import AWAITING_LABELS, build_rows, summarize_payload
 from actorjobs.web._render.formatting import localize_times, plural
 from actorjobs.web._render.redaction import redact_stream, restore_secrets
-from actorjobs.web._render.timeline import build_timeline, find_resumptions
+from actorjobs.web._render.timeline import build_timeline
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import (
     FIRST_SEARCH_SECONDS,
@@ -223,7 +219,7 @@ async def show_run(ctx: RequestContext) -> Response:
     attempts = [replace(attempt, error=errors.get(attempt.number)) for attempt in attempts]
     open_entries = find_open_entries(run, steps)
     awaited = find_awaited_messages(open_entries)
-    resumptions = find_resumptions(attempts)
+    resumptions = find_resumptions(attempts, run.attempt)
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
@@ -306,7 +302,7 @@ async def update_run(ctx: RequestContext) -> Response:
     form = await ctx.form()
     if action == "replay":
         _check_not_replayed(run, form)
-    result = await actions.apply_action(
+    run_id = await actions.apply_action(
         ctx,
         action,
         run,
@@ -315,9 +311,7 @@ async def update_run(ctx: RequestContext) -> Response:
         children=form_value(form, "children") is not None,
         force=form_value(form, "force") is not None,
     )
-    if action == "delete":
-        return ctx.render.redirect("/runs")
-    return ctx.render.redirect(f"/runs/{result if action == 'replay' else run.id}")
+    return ctx.render.redirect("/runs" if action == "delete" else f"/runs/{run_id}")
 
 
 async def reveal_secrets(ctx: RequestContext) -> Response:
@@ -338,30 +332,40 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
     actions.require_edit_permission(ctx)
     run = await ctx.data.run(ctx.request.path_params["id"])
     definition = get_definitions(ctx.runtime)[run.job]
-    [redacted] = await ctx.redactor.redact([run])
     form = await ctx.form() if ctx.request.method == "POST" else None
     reason = form_value(form or {}, "reason")
     error_message = None
     if form is not None:
         _check_not_replayed(run, form)
         try:
-            new_id = await actions.replay_edited(
-                ctx,
-                run,
-                lambda: decode_payload(definition, restore_secrets(parse_payload(form), redacted.payload, run.payload)),
-                reason,
-            )
+            new_id = await replay_edited(ctx, run, partial(parse_payload, form), reason)
             return ctx.render.redirect(f"/runs/{new_id}")
         except PayloadInvalid as error:
             error_message = str(error)
+    [redacted] = await ctx.redactor.redact([run])
     return await ctx.render.page(
         "edit.html",
         status=422 if error_message else 200,
         run=run,
-        fields=build_fields(definition, redacted.payload, form),
+        fields=build_fields(payload_schema(definition), redacted.payload, form),
         reason=reason or "",
         error_message=error_message,
     )
+
+
+async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
+    """Replay a run with an edited payload, and return the ID of the new run."""
+    definition = get_definitions(ctx.runtime)[run.job]
+    [redacted] = await ctx.redactor.redact([run])
+
+    def decode() -> Any:
+        return decode_payload(definition, restore_secrets(read_payload(), redacted.payload, run.payload))
+
+    try:
+        return await get_admin(ctx.runtime).dispatcher.replay_edited(run, decode, reason)
+    except PayloadInvalid as error:
+        redactor = await ctx.redactor.for_run(run)
+        raise type(error)(redactor.text(str(error))) from None
 
 
 def _check_not_replayed(run: Run, form: Mapping[str, Sequence[str]]) -> None:
@@ -381,6 +385,7 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
     form = await ctx.form() if ctx.request.method == "POST" else _query_as_form(ctx)
     action = form_value(form, "action") or ""
     query = form_value(form, "q") or ""
+    at = form_value(form, "at")
     ids = list(form.get("id", ()))[:MAX_SELECTED_RUNS]
     actions.require_action(ctx, action)
     all_matching = form_value(form, "scope") == "all"
@@ -391,25 +396,13 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
     everything = ctx.request.method != "POST" or form_value(form, "everything") is not None
     criteria = await ctx.search.bulk_criteria(query, everything=everything) if all_matching else None
     if ctx.request.method == "POST":
-        operation_id = await actions.start_operation(
-            ctx,
-            action,
-            criteria=criteria,
-            ids=ids,
-            reason=form_value(form, "reason"),
-            run_at=parse_due_time(form_value(form, "at")),
-            rate=parse_rate(form_value(form, "rate")),
-        )
+        reason = form_value(form, "reason")
+        rate = parse_rate(form_value(form, "rate"))
+        operation_id = await actions.start_operation(ctx, action, criteria, ids, reason=reason, at=at, rate=rate)
         return ctx.render.redirect(f"/operations/{operation_id}")
     run_count = len(ids) if criteria is None else await actions.count_eligible(ctx, action, criteria)
     return await ctx.render.page(
-        "bulk.html",
-        action=action,
-        q=query,
-        ids=ids,
-        all_matching=all_matching,
-        run_count=run_count,
-        at=form_value(form, "at") or "",
+        "bulk.html", action=action, q=query, ids=ids, all_matching=all_matching, run_count=run_count, at=at or ""
     )
 
 

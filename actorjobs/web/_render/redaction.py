@@ -182,45 +182,25 @@ def restore_secrets(edited: Any, redacted: Any, original: Any) -> Any:
     """Put the secrets back wherever an edited JSON value is still redacted."""
     if edited == redacted or (isinstance(redacted, str) and edited == redacted.replace("\r\n", "\n")):
         return original
-    objects = _as_objects(edited, redacted, original)
-    if objects:
-        edited_fields, redacted_fields, original_fields = objects
-        original_keys = dict(zip(redacted_fields, original_fields, strict=False))  # Keys can be redacted too.
+    types = {value.__class__ for value in (edited, redacted, original)}
+    if types == {dict}:
+        original_keys = dict(zip(redacted, original, strict=False))  # Keys can be redacted too.
         restored: dict[str, Any] = {}
-        for key, item in edited_fields.items():
+        for key, item in edited.items():
             if key in original_keys:
-                original_key = original_keys[key]
-                restored[original_key] = restore_secrets(item, redacted_fields[key], original_fields[original_key])
+                restored[original_keys[key]] = restore_secrets(item, redacted[key], original[original_keys[key]])
             else:
                 restored[key] = item
         return restored
-    lists = _as_lists(edited, redacted, original)
-    if lists and len(lists[0]) == len(lists[1]):
-        return [restore_secrets(*items) for items in zip(*lists, strict=True)]
+    if types == {list} and len(edited) == len(redacted):
+        return [restore_secrets(*items) for items in zip(edited, redacted, original, strict=True)]
     return edited
-
-
-def _as_objects(*values: Any) -> list[Mapping[str, Any]]:
-    """Return the values if all of them are JSON objects, otherwise an empty list."""
-    return (
-        [cast("Mapping[str, Any]", value) for value in values]
-        if all(isinstance(value, dict) for value in values)
-        else []
-    )
-
-
-def _as_lists(*values: Any) -> list[Sequence[Any]]:
-    """Return the values if all of them are JSON arrays, otherwise an empty list."""
-    return (
-        [cast("Sequence[Any]", value) for value in values] if all(isinstance(value, list) for value in values) else []
-    )
 
 
 def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
     """Remove the defaults and examples of secret properties from a JSON Schema."""
-    lists = _as_lists(schema)
-    if lists:
-        return [strip_secret_defaults(item, secret_fields) for item in lists[0]]
+    if isinstance(schema, list):
+        return [strip_secret_defaults(item, secret_fields) for item in cast("Sequence[Any]", schema)]
     if not isinstance(schema, Mapping):
         return schema
     keywords = dict(cast("Mapping[str, Any]", schema))

@@ -46,9 +46,9 @@ class Renderer:
         root: str = self._request.scope.get("root_path", "")
         return root + path + (f"?{urlencode(params)}" if params else "")
 
-    def redirect(self, path: str, **query: str | None) -> Response:
+    def redirect(self, path: str) -> Response:
         """Redirect to a page after a change."""
-        return RedirectResponse(self.url(path, **query), 303)
+        return RedirectResponse(self.url(path), 303)
 
     def redirect_back(self, form: Mapping[str, Sequence[str]], path: str) -> Response:
         """Redirect to the page in the form's `back` field, or else to `path`."""

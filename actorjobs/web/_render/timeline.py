@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import pairwise
 from typing import Final, NamedTuple, TypeAlias
 
 from markupsafe import Markup
 
-from actorjobs._admin.diagnostics.explain import format_duration
+from actorjobs._admin.diagnostics.explain import find_resumptions, format_duration
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._model.journal import StepKind, StepRecord, StepState
 from actorjobs._model.lifecycle import TERMINAL
@@ -117,11 +116,6 @@ def build_timeline(
     )
 
 
-def find_resumptions(attempts: Sequence[Attempt]) -> set[int]:
-    """Return the numbers of the attempts that resumed a suspended run."""
-    return {attempt.number for previous, attempt in pairwise(attempts) if previous.outcome is Outcome.SUSPENDED}
-
-
 class _Scale:
     """A mapping from time to percent of the width that collapses long waits."""
 
@@ -165,7 +159,7 @@ def _build_rows(
     wait = _Wait("queued", "Waited for a slot", "Waiting for a slot")
     if history and history[0].state is RunState.SCHEDULED:
         wait = _Wait("scheduled", "Waited until due", "Waiting until due")
-    resumptions = find_resumptions(attempts)
+    resumptions = find_resumptions(attempts, run.attempt)
     open_entries = find_open_entries(run, steps)
     continued = {entry.attempt for entry in history if entry.event == "continued"}
     omitted = len(attempts) - MAX_ATTEMPTS

@@ -1,5 +1,1 @@
 """Generate jobs and schedules from a Celery application."""
-
-from actorjobs.integrations.celery._migration.module import Migration, migrate
-
-__all__ = ["Migration", "migrate"]
