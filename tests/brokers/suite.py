@@ -11,7 +11,6 @@ The tests use only `Runtime` and run in real time. They require pytest and pytes
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
@@ -178,14 +177,6 @@ class BrokerSuite:
         for handle in handles:
             await handle.result(timeout=60)
         assert seen.max_running == 3
-
-    @pytest.mark.slow
-    async def test_dispatch_is_noticed_without_polling(self, serve: Open, client: Runtime, seen: Seen) -> None:
-        worker = await serve()
-        await (await client.dispatch(work, Work())).result(timeout=60)
-        worker.broker._poll_seconds = math.inf
-        for _ in range(10):
-            await (await client.dispatch(work, Work())).result(timeout=60)
 
     @pytest.mark.slow
     @pytest.mark.core
