@@ -45,6 +45,7 @@ from actorjobs.web._auth.permissions import (
 )
 from actorjobs.web._auth.sessions import SESSION_COOKIE, LoginThrottle, Sessions, is_https
 from actorjobs.web._cache import QueryCache
+from actorjobs.web._data import AppState
 from actorjobs.web._http import TooLarge, form_value, http_status, read_form, safe_redirect_path
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages import (
@@ -63,7 +64,6 @@ from actorjobs.web._pages import (
 from actorjobs.web._render import formatting
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import format_term
-from actorjobs.web._state import AppState
 
 logger = logging.getLogger("actorjobs.dashboard")
 

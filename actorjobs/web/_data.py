@@ -1,13 +1,17 @@
-"""Read the data that pages and API endpoints show."""
+"""The state that all requests share, and the queries behind pages and API endpoints."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
+from jinja2 import Environment
+
+from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._admin.runs import MAX_PAGE_SIZE, UNIQUE_SUFFIX_LENGTH
 from actorjobs._brokers.backlog import fetch_backlog
@@ -33,8 +37,23 @@ from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError, RunNotFound
 from actorjobs.web._auth.scope import Scope
 from actorjobs.web._cache import QueryCache
+from actorjobs.web._live_updates import ChangeFeed
 
 MAX_BATCHES: Final = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class AppState:
+    """The services and settings of one dashboard."""
+
+    runtime: Runtime
+    templates: Environment
+    redactors: RedactorRegistry
+    change_feed: ChangeFeed
+    cache: QueryCache
+    name: str
+    environment: str | None
+    trace_url: str | None
 
 
 def describe_missing_run(run_id: str) -> str:

@@ -7,12 +7,11 @@ from collections.abc import Mapping, Sequence
 from starlette.requests import Request
 
 from actorjobs.web._auth.permissions import User, get_scope
-from actorjobs.web._data import Queries
+from actorjobs.web._data import AppState, Queries
 from actorjobs.web._http import read_form
 from actorjobs.web._render.redaction import UserRedactor
 from actorjobs.web._render.responses import Renderer
 from actorjobs.web._search import RunSearch
-from actorjobs.web._state import AppState
 
 
 class RequestContext:

@@ -15,9 +15,8 @@ from actorjobs._store.search.terms import Term, check_length, parse_search_terms
 from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import User, get_scope, require
-from actorjobs.web._data import Queries
+from actorjobs.web._data import AppState, Queries
 from actorjobs.web._render.redaction import UserRedactor, find_paths
-from actorjobs.web._state import AppState
 
 FIRST_SEARCH_SECONDS: Final = 0.1
 """The time limit for the first page of a search. Later pages may take longer."""

@@ -26,11 +26,9 @@ async def list_jobs(ctx: RequestContext) -> Response:
     by_job: defaultdict[str, list[AttemptStats]] = defaultdict(list)
     for bucket in stats:
         by_job[bucket.job].append(bucket)
-    names = sorted({*ctx.runtime.job_names, *worker_jobs, *(bucket.job for bucket in stats)})
-    rows = [
-        {"name": name, "definition": get_definitions(ctx.runtime).get(name), **_summarize(by_job[name])}
-        for name in names
-    ]
+    definitions = get_definitions(ctx.runtime)
+    names = sorted({*definitions, *worker_jobs, *by_job})
+    rows = [{"name": name, "definition": definitions.get(name), **_summarize(by_job[name])} for name in names]
     return await ctx.render.page("jobs.html", jobs=rows, worker_jobs=worker_jobs)
 
 
@@ -67,18 +65,11 @@ async def show_job(ctx: RequestContext) -> Response:
     if form is not None:
         require(ctx.user, "dispatch")
         try:
-            payload = decode_payload(definition, parse_payload(form))
-            [run] = await get_admin(ctx.runtime).dispatcher.dispatch(
-                ctx.runtime, [ctx.runtime.envelope(definition.name, payload)]
-            )
+            envelope = ctx.runtime.envelope(definition.name, decode_payload(definition, parse_payload(form)))
+            [run] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
             return ctx.render.redirect(f"/runs/{run.id}")
         except PayloadInvalid as error:
             error_message = str(error)
-    return await ctx.render.page(
-        "job.html",
-        status=422 if error_message else 200,
-        job=definition,
-        schema=payload_schema(definition),
-        fields=build_fields(payload_schema(definition), None, form),
-        error_message=error_message,
-    )
+    schema = payload_schema(definition)
+    fields = build_fields(schema, None, form)
+    return await ctx.render.page("job.html", job=definition, schema=schema, fields=fields, error_message=error_message)

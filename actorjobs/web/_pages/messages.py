@@ -87,7 +87,7 @@ async def send_message(ctx: RequestContext) -> Response:
             value = kind.decode(orjson.dumps(value))  # The inputs have field names instead of aliases.
         await ctx.runtime.runs.send(run.id, form.name, value, key=form.key)
     except (PayloadInvalid, ResultInvalid) as error:
-        return await ctx.render.page("message.html", status=422, run=run, form=form, error_message=str(error))
+        return await ctx.render.page("message.html", run=run, form=form, error_message=str(error))
     return ctx.render.redirect(f"/runs/{run.id}")
 
 

@@ -34,7 +34,7 @@ CHECK_PAGES: Final = {"dependencies": "/errors", "batch": "/batches", "queue": "
 """The page that a `doctor` finding links to, by the prefix of its check."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Alert:
     """An issue that needs attention, optionally with a button that fixes it.
 
@@ -226,13 +226,9 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
     pauses = await ctx.data.pause_entries()
     for row in rows:
         if not row.slots and (row.counts.ready or row.counts.unrecorded) and not row.is_paused:
-            yield Alert(
-                severity="bad" if row.counts.ready else "warn",
-                icon="workers",
-                title=f"No worker is consuming queue {row.name}",
-                description=f"{_describe_backlog(row)} Start a worker for this queue.",
-                href=ctx.render.url("/workers"),
-            )
+            title = f"No worker is consuming queue {row.name}"
+            text = f"{_describe_backlog(row)} Start a worker for this queue."
+            yield Alert("bad" if row.counts.ready else "warn", "workers", title, text, ctx.render.url("/workers"))
     for row in rows:
         if row.is_paused:
             yield _build_paused_queue_alert(row, pauses, ctx)
@@ -241,13 +237,8 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
             estimate = f" Estimated time to drain: {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
-            yield Alert(
-                severity="warn",
-                icon="scheduled",
-                title=f"Queue {row.name} is behind",
-                description=_describe_backlog(row) + estimate,
-                href=ctx.render.url("/queues"),
-            )
+            title = f"Queue {row.name} is behind"
+            yield Alert("warn", "scheduled", title, _describe_backlog(row) + estimate, ctx.render.url("/queues"))
     for schedule in await ctx.data.schedules():
         if schedule.is_paused:
             missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
@@ -262,22 +253,14 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
                 confirmation=f"{schedule.job} will run at its next scheduled time.",
             )
         elif schedule.last_error:
-            yield Alert(
-                severity="bad",
-                icon="schedules",
-                title=f"Schedule {schedule.name} failed to dispatch a run",
-                description=schedule.last_error,
-                href=ctx.render.url("/schedules"),
-            )
+            title = f"Schedule {schedule.name} failed to dispatch a run"
+            yield Alert("bad", "schedules", title, schedule.last_error, ctx.render.url("/schedules"))
     for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
         if finding.level != "ok" and not isinstance(finding, AlertFinding):
             page = next((path for prefix, path in CHECK_PAGES.items() if finding.check.startswith(prefix)), "/workers")
+            title = finding.check[:1].upper() + finding.check[1:]
             yield Alert(
-                severity="bad" if finding.level == "error" else "warn",
-                icon="errors",
-                title=finding.check[:1].upper() + finding.check[1:],
-                description=finding.message,
-                href=ctx.render.url(page),
+                "bad" if finding.level == "error" else "warn", "errors", title, finding.message, ctx.render.url(page)
             )
 
 

@@ -22,28 +22,22 @@ AWAITING_LABELS: Final = {AWAITING_MESSAGE: "Waiting for a message", AWAITING_RU
 """The descriptions of runs that are suspended until a message or a result arrives."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Row:
     """A row of a run table.
 
     Attributes:
+        run: The redacted run.
         state_label: The text to show instead of the state, for a suspended run.
         summary: The payload fields that identify the run, as `(label, value)`.
         note: The run's error, or what the run is waiting for.
     """
 
-    id: str
-    state: RunState
+    run: Run
     state_label: str | None
-    job: str
-    queue: str
-    tenant: str | None
     summary: Sequence[tuple[str, str]]
     note: str
-    progress: Mapping[str, Any] | None
-    failures: str
     duration: str
-    inserted_at: datetime
 
 
 async def build_rows(ctx: RequestContext, runs: Iterable[Run], *, redacted: bool = False) -> list[Row]:
@@ -60,22 +54,9 @@ async def build_rows(ctx: RequestContext, runs: Iterable[Run], *, redacted: bool
         status = statuses[run.id]
         queue = queues.get(run.queue)
         pause_reason = queue.reason if queue is not None and status == "paused" else None
-        rows.append(
-            Row(
-                id=run.id,
-                state=run.state,
-                state_label=_suspension_label(status),
-                job=run.job,
-                queue=run.queue,
-                tenant=run.tenant,
-                summary=summarize_payload(run.payload, labels.display_fields(run.job)),
-                note=_describe_status(run, status, pause_reason, ctx),
-                progress=run.progress if run.state is RunState.RUNNING else None,
-                failures=f"{run.failures}/{run.max_attempts}" if run.failures else "",
-                duration=_format_attempt_duration(run, now),
-                inserted_at=run.inserted_at,
-            )
-        )
+        summary = summarize_payload(run.payload, labels.display_fields(run.job))
+        note = _describe_status(run, status, pause_reason, ctx)
+        rows.append(Row(run, _suspension_label(status), summary, note, _format_attempt_duration(run, now)))
     return rows
 
 

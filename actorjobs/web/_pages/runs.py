@@ -30,7 +30,7 @@ from actorjobs.web._pages.messages import build_message_forms, find_awaited_mess
 from actorjobs.web._pages.run_table import AWAITING_LABELS, build_rows, summarize_payload
 from actorjobs.web._render.formatting import localize_times, plural
 from actorjobs.web._render.redaction import redact_stream, restore_secrets
-from actorjobs.web._render.timeline import build_timeline
+from actorjobs.web._render.timeline import RunRecords, build_timeline
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import (
     FIRST_SEARCH_SECONDS,
@@ -90,7 +90,6 @@ async def list_runs(ctx: RequestContext) -> Response:
         searched_since = accepted_at(next_cursor)
     return await ctx.render.page(
         "runs.html",
-        status=422 if error_message else 200,
         title=_format_title([term.text for term in terms], len(runs) if is_only_page else None),
         rows=await build_rows(ctx, runs, redacted=True),
         q=query,
@@ -245,7 +244,7 @@ async def show_run(ctx: RequestContext) -> Response:
         is_awaiting=explanation.status in (*AWAITING_LABELS, CANCELING),
         estimated_end=_estimate_end(redacted),
         reasons=[localize_times(reason, now, ctx.render.zone) for reason in explanation.reasons],
-        timeline=build_timeline(redacted, attempts, steps, children.runs, history, now, ctx.render.clock),
+        timeline=build_timeline(RunRecords(redacted, attempts, steps, children.runs, history), now, ctx.render.clock),
         children=await build_rows(ctx, children),
         has_more_children=len(children) == MAX_CHILDREN,
         run_time=run_time,
@@ -343,14 +342,8 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
         except PayloadInvalid as error:
             error_message = str(error)
     [redacted] = await ctx.redactor.redact([run])
-    return await ctx.render.page(
-        "edit.html",
-        status=422 if error_message else 200,
-        run=run,
-        fields=build_fields(payload_schema(definition), redacted.payload, form),
-        reason=reason or "",
-        error_message=error_message,
-    )
+    fields = build_fields(payload_schema(definition), redacted.payload, form)
+    return await ctx.render.page("edit.html", run=run, fields=fields, reason=reason or "", error_message=error_message)
 
 
 async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:

@@ -52,7 +52,7 @@ def hour_chart(
     waiting: Sequence[int],
     labels: Sequence[str],
     description: str,
-    annotations: Sequence[tuple[int, str]] = (),
+    annotations: Sequence[tuple[int, str]],
 ) -> Markup:
     """Draw the finished attempts per minute, with the backlog below on the same time axis.
 
@@ -137,9 +137,10 @@ def axis(ticks: Sequence[tuple[float, str]]) -> Markup:
     )
 
 
-def state_grid(states: Sequence[str], description: str, columns: int = 30) -> Markup:
+def state_grid(states: Sequence[str], description: str) -> Markup:
     """Draw the runs of a batch in order, as squares that are colored by state."""
     size = 12
+    columns = 30
     paths: dict[str, str] = {}
     for index, state in enumerate(states):
         x = size * (index % columns)

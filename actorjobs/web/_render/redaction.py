@@ -20,8 +20,7 @@ from actorjobs._runtime.runtime import get_admin
 from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, get_scope, require
-from actorjobs.web._data import Queries
-from actorjobs.web._state import AppState
+from actorjobs.web._data import AppState, Queries
 
 MAX_PREVIEW_LENGTH: Final = 1000
 """The maximum length of a payload or error message in a table."""

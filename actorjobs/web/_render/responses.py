@@ -11,11 +11,10 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from actorjobs.web._auth.permissions import SAME_SITE_COOKIE, User, get_scope
-from actorjobs.web._data import Queries
+from actorjobs.web._data import AppState, Queries
 from actorjobs.web._http import form_value, safe_redirect_path
 from actorjobs.web._render.formatting import format_clock, parse_time_zone
-from actorjobs.web._render.navigation import build_menu
-from actorjobs.web._state import AppState
+from actorjobs.web._render.navigation import build_menu, load_badges
 
 FORM_TEMPLATES: Final = frozenset({"edit.html", "bulk.html", "job.html", "secrets.html"})
 """Pages with forms, which live updates must not replace."""
@@ -54,8 +53,12 @@ class Renderer:
         """Redirect to the page in the form's `back` field, or else to `path`."""
         return RedirectResponse(safe_redirect_path(self._request, form_value(form, "back")) or self.url(path), 303)
 
-    async def page(self, template: str, *, status: int = 200, **context: Any) -> Response:
-        """Render a template with the variables that all pages share."""
+    async def page(self, template: str, *, status: int | None = None, **context: Any) -> Response:
+        """Render a template with the variables that all pages share.
+
+        The default status is 422 if `context` has an `error_message`, and 200 otherwise.
+        """
+        status = status or (422 if context.get("error_message") else 200)
         path = self._request.url.path.removeprefix(self._request.scope.get("root_path", ""))
         theme = self._request.cookies.get("actorjobs_theme")
         variables: dict[str, Any] = {
@@ -70,7 +73,8 @@ class Renderer:
             "zone": self.zone,
             "theme": theme if theme in ("light", "dark") else None,
             "is_live": status == 200 and template not in FORM_TEMPLATES,
-            "menu": await build_menu(self._user, self._data),
+            "menu": build_menu(self._user),
+            "badges": await load_badges(self._user, self._data),
             "q": "",
             **context,
         }

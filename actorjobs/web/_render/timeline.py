@@ -48,7 +48,7 @@ _CHILD_STYLES: Final = {
 """The CSS classes of a child run's row and bar, by run state."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Row:
     """A row of the timeline.
 
@@ -64,9 +64,26 @@ class Row:
     label: str
     segments: Sequence[tuple[str, datetime, datetime]] = ()
     note: str = ""
-    duration: str = ""
     depth: int = 0
     run_id: str | None = None
+
+    @property
+    def duration(self) -> str:
+        """The length of the last bar, unless the row did no work."""
+        if not self.segments or self.kind == "cached":
+            return ""
+        _, start, end = self.segments[-1]
+        return format_duration(end - start)
+
+
+class RunRecords(NamedTuple):
+    """A run and the records that its timeline shows."""
+
+    run: Run
+    attempts: Sequence[Attempt]
+    steps: Sequence[StepRecord]
+    children: Sequence[Run]
+    history: Sequence[HistoryEntry]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,17 +104,9 @@ class _Wait(NamedTuple):
     note: str = ""
 
 
-def build_timeline(
-    run: Run,
-    attempts: Sequence[Attempt],
-    steps: Sequence[StepRecord],
-    children: Sequence[Run],
-    history: Sequence[HistoryEntry],
-    now: datetime,
-    format_time: Callable[[datetime], str],
-) -> Timeline:
+def build_timeline(records: RunRecords, now: datetime, format_time: Callable[[datetime], str]) -> Timeline:
     """Build the timeline of a run. `format_time` formats the axis labels."""
-    rows = list(_build_rows(run, attempts, steps, children, history, now))
+    run, attempts, *_ = records
     end = now if run.state not in TERMINAL else max(run.finished_at or now, run.inserted_at)
     running = [(attempt.started_at, min(attempt.ended_at or now, end)) for attempt in attempts if attempt.started_at]
     scale = _Scale((run.inserted_at, end), running)
@@ -109,7 +118,7 @@ def build_timeline(
     return Timeline(
         rows=[
             (row, charts.track([(kind, scale(start), scale(stop)) for kind, start, stop in row.segments], collapsed))
-            for row in rows
+            for row in _build_rows(records, now)
         ],
         axis=charts.axis(ticks),
         has_collapsed_waits=bool(collapsed),
@@ -147,14 +156,8 @@ class _Scale:
         return 100 * offset / self._total_seconds
 
 
-def _build_rows(
-    run: Run,
-    attempts: Sequence[Attempt],
-    steps: Sequence[StepRecord],
-    children: Sequence[Run],
-    history: Sequence[HistoryEntry],
-    now: datetime,
-) -> Iterator[Row]:
+def _build_rows(records: RunRecords, now: datetime) -> Iterator[Row]:
+    run, attempts, steps, _, history = records
     at = run.inserted_at
     wait = _Wait("queued", "Waited for a slot", "Waiting for a slot")
     if history and history[0].state is RunState.SCHEDULED:
@@ -172,7 +175,7 @@ def _build_rows(
         else:
             yield from _build_wait_row(wait, at, start)
             yield _build_attempt_row(attempt, start, end, resumed=attempt.number in resumptions)
-            yield from _build_nested_rows(attempt, start, end, steps, children, now)
+            yield from _build_nested_rows(attempt, start, end, records, now)
         at = end
         if attempt.number in continued:
             wait = _Wait("queued", "Continued as new", "Continuing as new")
@@ -190,14 +193,8 @@ def _describe_omitted(attempts: Sequence[Attempt], resumptions: set[int]) -> str
 
 def _build_wait_row(wait: _Wait, start: datetime, end: datetime, *, ongoing: bool = False) -> Iterator[Row]:
     if end > start:
-        yield Row(
-            kind="wait",
-            icon=wait.icon,
-            label=wait.ongoing_label if ongoing else wait.past_label,
-            note=wait.note,
-            segments=[("wait", start, end)],
-            duration=format_duration(end - start),
-        )
+        label = wait.ongoing_label if ongoing else wait.past_label
+        yield Row("wait", wait.icon, label, [("wait", start, end)], wait.note)
 
 
 def _describe_wait_after(attempt: Attempt, steps: Sequence[StepRecord], open_entries: Sequence[StepRecord]) -> _Wait:
@@ -244,45 +241,30 @@ def _build_attempt_row(attempt: Attempt, start: datetime, end: datetime, *, resu
         note = attempt.error.name
     elif kind not in ("good", "now"):
         note = attempt.outcome.replace("_", " ")
-    return Row(
-        kind=kind,
-        icon=icon,
-        label="Resumed" if resumed else f"Attempt {attempt.number}",
-        note=note,
-        segments=[("attempt", start, end)],
-        duration=format_duration(end - start),
-    )
+    return Row(kind, icon, "Resumed" if resumed else f"Attempt {attempt.number}", [("attempt", start, end)], note)
 
 
 def _build_nested_rows(
-    attempt: Attempt,
-    start: datetime,
-    end: datetime,
-    steps: Sequence[StepRecord],
-    children: Sequence[Run],
-    now: datetime,
+    attempt: Attempt, start: datetime, end: datetime, records: RunRecords, now: datetime
 ) -> Iterator[Row]:
     """Yield the rows for the steps and child runs of an attempt.
 
     An entry records only its latest try, so a step appears in the attempt of that try.
     """
-    steps = [step for step in steps if step.kind in (StepKind.STEP, StepKind.DISPATCH)]
+    steps = [step for step in records.steps if step.kind in (StepKind.STEP, StepKind.DISPATCH)]
     cached = [step.name for step in steps if step.state is StepState.DONE and step.attempt < attempt.number]
     if cached:
         more = f" and {len(cached) - 3} more" if len(cached) > 3 else ""
         label = ", ".join(cached[:3]) + more
-        yield Row(
-            kind="cached", icon="cached", label=label, note="cached", segments=[("cached", start, start)], depth=1
-        )
+        yield Row("cached", "cached", label, [("cached", start, start)], note="cached", depth=1)
     rows: list[tuple[datetime, Row]] = []
     for step in steps:
         if step.attempt == attempt.number:
             step_start = min(max(step.started_at or start, start), end)
             step_end = min(max(step.at or end, step_start), end)
             rows.append((step_start, _build_step_row(step, step_start, step_end)))
-    rows += [
-        (child.inserted_at, _build_child_row(child, now)) for child in children if start <= child.inserted_at <= end
-    ]
+    children = [child for child in records.children if start <= child.inserted_at <= end]
+    rows += [(child.inserted_at, _build_child_row(child, now)) for child in children]
     rows.sort(key=lambda entry: entry[0])
     yield from (row for _, row in rows[:MAX_STEPS])
     if len(rows) > MAX_STEPS:
@@ -299,15 +281,7 @@ def _build_step_row(step: StepRecord, start: datetime, end: datetime) -> Row:
         kind, note = "bad", step.error.name if step.error else ""
     else:
         kind, icon, note = "wait", "queued", "pending"
-    return Row(
-        kind=kind,
-        icon=icon,
-        label=step.name,
-        note=note,
-        segments=[(kind, start, end)],
-        duration=format_duration(end - start),
-        depth=1,
-    )
+    return Row(kind, icon, step.name, [(kind, start, end)], note, depth=1)
 
 
 def _build_child_row(run: Run, now: datetime) -> Row:
@@ -317,13 +291,4 @@ def _build_child_row(run: Run, now: datetime) -> Row:
     segments = [("wait", run.inserted_at, start or end)]
     if start is not None:
         segments.append((segment_kind, start, end))
-    return Row(
-        kind=kind,
-        icon=run.state,
-        label=run.job,
-        note="child run",
-        segments=segments,
-        duration=format_duration(end - (start or run.inserted_at)),
-        depth=1,
-        run_id=run.id,
-    )
+    return Row(kind, run.state, run.job, segments, note="child run", depth=1, run_id=run.id)
