@@ -151,7 +151,7 @@ class Limits:
             InvalidOption: An argument is invalid, or no limit has this name.
             PolicyDenied: The policy denies the `pause` action for the key.
         """
-        return await self._change("resume", key, lambda current: replace(current, is_paused=None), None, resume=True)
+        return await self._change("resume", key, lambda current: replace(current, is_paused=None), None)
 
     async def clear(self, key: str) -> LimitUsage:
         """Remove all overrides for a key and close its circuit breaker.
@@ -168,17 +168,10 @@ class Limits:
             InvalidOption: An argument is invalid, or no limit has this name.
             PolicyDenied: The policy denies the `pause` action for the key.
         """
-        return await self._change("clear", key, lambda current: Rule(), None, resume=True)
+        return await self._change("clear", key, lambda current: Rule(), None)
 
     async def _change(
-        self,
-        action: str,
-        key: str,
-        change: Callable[[Rule], Rule],
-        reason: str | None,
-        *,
-        resume: bool = False,
-        suffix: str = "",
+        self, action: str, key: str, change: Callable[[Rule], Rule], reason: str | None, *, suffix: str = ""
     ) -> LimitUsage:
         """Apply a change to a key's override, then audit and publish it.
 
@@ -196,7 +189,7 @@ class Limits:
         limit_names.update(map(limit_name, await self._store.limits.overrides()))
         if name not in limit_names:
             raise InvalidOption(f"Unknown limit {name!r}.{did_you_mean(name, limit_names)}")
-        await self._store.limits.set(key, change, reason, resume=resume)
+        await self._store.limits.set(key, change, reason, resume=action in ("resume", "clear"))
         # The value of a declared key comes from a payload, so keep it out of the audit
         # log.
         audited_key = f"{name}={OMITTED}" if has_value and name not in DYNAMIC else key

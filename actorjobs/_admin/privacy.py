@@ -230,7 +230,7 @@ class Privacy:
         with suppress(ContextMissing):
             search.locations.pop(("run", current_context().run_id), None)
         for page in batched(_select(search, "run"), PAGE_SIZE) if self._guard.is_enabled else ():
-            for run in await self._fetch_runs(page):
+            for run in await self._store.runs.get_existing([location.id for location in page]):
                 for required in actions:
                     await self._guard.require_on(required, run)
         return search
@@ -257,7 +257,7 @@ class Privacy:
         running: list[str] = []
         kept: set[str | None] = set()
         for page in batched(_select(search, "run")[::-1], PAGE_SIZE):
-            runs = await self._fetch_runs(page)
+            runs = await self._store.runs.get_existing([location.id for location in page])
             busy = {run.id for run in runs if run.state is RunState.RUNNING and run.corruption is None}
             for location in page:
                 if location.id in busy or location.id in kept:
@@ -284,10 +284,6 @@ class Privacy:
                 event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
                 self._events.run_changed(event, run, reason=CANCEL_REASON, force=True)
         return run_ids
-
-    async def _fetch_runs(self, locations: Sequence[DataLocation]) -> Sequence[Run]:
-        """Fetch the runs at these locations, skipping any that have been deleted."""
-        return await self._store.runs.get_existing([location.id for location in locations])
 
 
 def _parse_subject(where: Sequence[str], reason: str | None) -> DataSubject:

@@ -13,13 +13,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from actorjobs._brokers.backlog import fetch_backlog
-from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Subscriber
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store.reports import Backlog
 from actorjobs._store.retention import Periods
-from actorjobs._store.store import Store
 from actorjobs._tasks import Background, Periodic
 from actorjobs._worker.maintenance.retention import RETENTION_INTERVAL
 from actorjobs._worker.maintenance.task import MaintenanceTask
@@ -51,10 +50,8 @@ class RuntimeMetrics(Subscriber):
     def __init__(
         self,
         meters: Meters,
+        services: Services,
         *,
-        store: Store,
-        broker: Notifier,
-        queues: Collection[str],
         worker: Callable[[], Worker | None],
         dropped: Callable[[], int],
         destination: Destination,
@@ -64,14 +61,14 @@ class RuntimeMetrics(Subscriber):
         """Create the metrics. `dropped()` returns the total of dropped observations."""
         self.runs = RunMetrics(meters, destination=destination, tenants=tenants)
         self._meters = meters
-        self._store = store
-        self._broker = broker
+        self._store = services.store
+        self._broker = services.notifier
         self._worker = worker
         self._dropped = dropped
         self._is_timing = False
         self._totals: dict[str, int] = {}
         self._reading: Reading = {}
-        self._backlog = BacklogMeter(store=store, broker=broker, queues=queues, owner=self._owner)
+        self._backlog = BacklogMeter(services, self._owner)
         self._retention = retention
         self._retention_reading: Reading = {}
         self._sampler = Background(name="actorjobs-metrics", work=self._sample_forever)
@@ -180,10 +177,10 @@ class RuntimeMetrics(Subscriber):
 
     def _read_worker(self) -> Reading:
         worker = self._worker()
-        pools = [] if worker is None else [pool.statistics() for pool in worker.pools]
-        failing: dict[Values, float] = (
-            {} if worker is None else {(component,): 1.0 for component in worker.status.health}
-        )
+        if worker is None:
+            return {}
+        pools = [pool.statistics() for pool in worker.pools]
+        failing: dict[Values, float] = {(component,): 1.0 for component in worker.status.health}
         # OTLP does not mark a missing series as stale, so a component that has recovered must report 0.
         components = [*self._reading.get(metrics.WORKER_ERRORS, ()), *((task.name,) for task in self._periodics())]
         slots: dict[Values, float] = {(pool.queue, "busy"): pool.busy for pool in pools}
@@ -216,16 +213,14 @@ class BacklogMeter:
     Only the worker that has held its lease the longest does the counting.
     """
 
-    def __init__(
-        self, *, store: Store, broker: Notifier, queues: Collection[str], owner: Callable[[], str | None]
-    ) -> None:
+    def __init__(self, services: Services, owner: Callable[[], str | None]) -> None:
         """Create the meter.
 
         `owner()` returns the worker's ID while its lease is valid.
         """
-        self._store = store
-        self._broker = broker
-        self._queues = queues
+        self._store = services.store
+        self._broker = services.notifier
+        self._queues = services.registry.queue_names
         self._owner = owner
         self._backlog: Backlog | None = None
         self._schedule_delay = 0.0

@@ -225,16 +225,15 @@ class Runtime(DispatchMixin, Dispatcher):
             )
         self._registry = Registry(queues or {}, defaults)
         self._registry.add(jobs)
-        self._guard = Guard(policy)
-        self._hooks = Hooks(
+        hooks = Hooks(
             middleware=tuple(middleware), dispatch_middleware=tuple(dispatch_middleware), observers=tuple(observers)
         )
         self._options = SessionOptions(
             registry=self._registry,
             clock=clock or SystemClock(),
             random=random or SystemRandom(),  # Forked processes would share the state of a seeded generator.
-            guard=self._guard,
-            hooks=self._hooks,
+            guard=Guard(policy),
+            hooks=hooks,
             meter_provider=meter_provider,
             metric_tenants=frozenset(metric_tenants),
             tracer_provider=tracer_provider,
@@ -734,7 +733,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.pending import check_pending
 
-        await self._guard.require("read")
+        await self._options.guard.require("read")
         return await check_pending(self._session.store, self._registry)
 
     async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
@@ -756,7 +755,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """
-        await self._guard.require("read")
+        await self._options.guard.require("read")
         rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
             await self._session.admin.audit_writer.record_start(
@@ -779,7 +778,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.doctor import diagnose, diagnose_broker, repair_store
 
-        await self._guard.require("read")
+        await self._options.guard.require("read")
         session = self._session
         repaired: list[Finding] = []
         if repair:
@@ -894,10 +893,11 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._runtime.inline.perform import perform_inline
 
-        await self._guard.enqueue(envelope)
+        await self._options.guard.enqueue(envelope)
         app = self._opened.app if self._opened is not None else None
+        middleware = self._options.hooks.middleware
         return await perform_inline(
-            self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=self._hooks.middleware
+            self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=middleware
         )
 
 

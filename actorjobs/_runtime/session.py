@@ -322,9 +322,7 @@ class RuntimeSession(Client):
 
         metering = RuntimeMetrics(
             meters,
-            store=self.store,
-            broker=self.broker,
-            queues=self._registry.queue_names,
+            self.services,
             worker=lambda: self.worker,
             dropped=lambda: self._observers.dropped,
             destination=get_destination(self.settings),

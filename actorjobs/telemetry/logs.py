@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final, TextIO
+from typing import Any, Final
 
 from opentelemetry import trace
 
@@ -127,13 +127,12 @@ class JsonFormatter(logging.Formatter):
             return _dump_json({name: _make_serializable(value) for name, value in values.items()})
 
 
-def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None) -> None:
-    """Log to `stream` or stderr, at `level` for actorjobs and WARNING for the rest."""
-    target: TextIO = sys.stderr if stream is None else stream
-    handler = logging.StreamHandler(target)
+def configure_logs(level: int, log_format: str) -> None:
+    """Log to stderr, at `level` for actorjobs and WARNING for the rest."""
+    handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(lambda record: not _is_printed_by_another(handler, record))
     handler.addFilter(AttemptFilter())
-    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=target.isatty()))
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=sys.stderr.isatty()))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
     logging.getLogger("actorjobs").setLevel(level)
 

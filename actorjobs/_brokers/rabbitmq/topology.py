@@ -108,9 +108,11 @@ class Topology:
             Exchange(self.delay_out, "topic"),
             *(Exchange(self.delay(level), "topic") for level in levels),
             *(BrokerQueue(self.delay(level), self._delay_arguments(level)) for level in levels),
-            *(Binding(self.delay(level), self.delay(level), wait_binding_key(level)) for level in levels),
+            *(Binding(self.delay(level), self.delay(level), _level_key(level, wait=True)) for level in levels),
             *(
-                Binding(self.delay(level), self._next_exchange(level), skip_binding_key(level), targets_queue=False)
+                Binding(
+                    self.delay(level), self._next_exchange(level), _level_key(level, wait=False), targets_queue=False
+                )
                 for level in levels
             ),
         ]
@@ -162,14 +164,9 @@ def _format_ttl(milliseconds: int) -> str:
     return "{}h{:02d}m".format(*divmod(round(seconds / 60), 60))
 
 
-def wait_binding_key(level: int) -> str:
-    """Return the binding key for notifications that wait at this level."""
-    return "*." * (LEVELS - 1 - level) + "1.#"
-
-
-def skip_binding_key(level: int) -> str:
-    """Return the binding key for notifications that skip this level."""
-    return "*." * (LEVELS - 1 - level) + "0.#"
+def _level_key(level: int, *, wait: bool) -> str:
+    """Return the binding key for notifications that wait at this level, or that skip it."""
+    return "*." * (LEVELS - 1 - level) + ("1.#" if wait else "0.#")
 
 
 def queue_binding_key(queue: str) -> str:

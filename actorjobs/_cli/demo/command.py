@@ -92,7 +92,7 @@ async def _run(
         await connected.migrate()
     async with temporary_namespace(settings) if rabbitmq else nullcontext(), running_servers() as servers:
         runtime = make_runtime(
-            namespace=settings.namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web_port
+            namespace=settings.namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web.server_port
         )
         async with runtime:
             monitor = QueueMonitor(settings) if rabbitmq else None

@@ -105,7 +105,6 @@ class Servers:
     mail: MailServer
     smtp_port: int
     web: WebServer
-    web_port: int
 
 
 @asynccontextmanager
@@ -119,7 +118,7 @@ async def running_servers() -> AsyncGenerator[Servers]:
     threading.Thread(target=web.serve_forever, daemon=True).start()
     try:
         smtp_port: int = listener.sockets[0].getsockname()[1]
-        yield Servers(mail=mail, smtp_port=smtp_port, web=web, web_port=web.server_port)
+        yield Servers(mail=mail, smtp_port=smtp_port, web=web)
     finally:
         listener.close()
         web.shutdown()

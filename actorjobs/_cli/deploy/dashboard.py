@@ -140,7 +140,7 @@ async def serve(
         async with nullcontext() if runtime.is_open else runtime.client():
             print_line(f"Dashboard for {runtime.store.url} at http://{url_host}:{port}{root_path}/{start}")
             for number in platform.STOP_SIGNALS:
-                signal.signal(number, _ignore_signal)  # Uvicorn re-raises the signal after shutdown.
+                signal.signal(number, lambda _number, _frame: None)  # Uvicorn re-raises the signal after shutdown.
             await Server(config).serve(sockets=[socket])
 
 
@@ -154,10 +154,6 @@ def _mount_at(root_path: str, dashboard_app: Any) -> Any:
         await dashboard_app(scope | {"root_path": root_path, "path": full_path}, receive, send)
 
     return app
-
-
-def _ignore_signal(number: int, frame: object) -> None:
-    """Ignore a signal that has already been handled."""
 
 
 def _listen(host: str, port: int) -> sockets.socket:

@@ -2,10 +2,9 @@
 
 from actorjobs.integrations.celery._bridge import CeleryBridge, requeue_rejected
 from actorjobs.integrations.celery._fields import ExtraArgs, ExtraKwargs, ModelFields
-from actorjobs.integrations.celery._tasks.errbacks import call_errback
 from actorjobs.integrations.celery._tasks.execute import call_task
 from actorjobs.integrations.celery._tasks.forwarding import forward
-from actorjobs.integrations.celery._tasks.results import CeleryObserver
+from actorjobs.integrations.celery._tasks.results import CeleryObserver, call_errback
 
 __all__ = [
     "CeleryBridge",

@@ -72,9 +72,7 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
     call = wrap_items(
         f"{INDENT}{before}{INTEGRATION_MODULE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")"
     )
-    return GeneratedJob(
-        name=name, source=_decorator(task, options) + source + call, queue=queue_name(get_celery_queue(task))
-    )
+    return _build_job(task, name, options, source + call)
 
 
 def _write_errback(
@@ -91,14 +89,13 @@ def _write_errback(
     passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(parameter.name for parameter in others)]
     source = wrap_items(f"async def {name}(", declared, ") -> None:")
     call = wrap_items(f"{INDENT}await {INTEGRATION_MODULE}.call_errback(", passed, ")")
-    return GeneratedJob(
-        name=name, source=_decorator(task, kept) + source + call, queue=queue_name(get_celery_queue(task))
-    )
+    return _build_job(task, name, kept, source + call)
 
 
-def _decorator(task: Any, options: Mapping[str, str]) -> str:
+def _build_job(task: Any, name: str, options: Mapping[str, str], function: str) -> GeneratedJob:
     lines = "".join(f"{INDENT}{option}={value},\n" for option, value in options.items())
-    return f"@aj.job(\n{INDENT}{quote(job_name(str.__str__(task.name)))},\n{lines})\n"
+    decorator = f"@aj.job(\n{INDENT}{quote(job_name(str.__str__(task.name)))},\n{lines})\n"
+    return GeneratedJob(name=name, source=decorator + function, queue=queue_name(get_celery_queue(task)))
 
 
 def _name(task: Any) -> str:

@@ -5,15 +5,6 @@ from __future__ import annotations
 from celery import Celery
 
 
-def has_quorum_queues(app: Celery) -> bool:
-    """Return `True` if the application uses quorum queues, without connecting."""
-    try:
-        from celery.utils.quorum_queues import detect_quorum_queues
-    except ModuleNotFoundError:  # Celery 5.4 does not support quorum queues.
-        return False
-    return detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0]
-
-
 def declare_delayed_delivery(app: Celery) -> None:
     """Declare and bind the delayed delivery exchanges and queues, as Celery does.
 
@@ -22,7 +13,11 @@ def declare_delayed_delivery(app: Celery) -> None:
     Producers declare only the queue that they publish to, so their delayed messages
     would be lost on a RabbitMQ server where no Celery worker has ever started.
     """
-    if not has_quorum_queues(app):
+    try:
+        from celery.utils.quorum_queues import detect_quorum_queues
+    except ModuleNotFoundError:  # Celery 5.4 does not support quorum queues.
+        return
+    if not detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0]:
         return
     from kombu.transport.native_delayed_delivery import (
         bind_queue_to_native_delayed_delivery_exchange,
