@@ -202,7 +202,7 @@ def test_explains_a_running_run(run: Run, changes: Any, workers: list[WorkerInfo
     ("state", "changes", "expected"),
     [
         (RunState.SUCCEEDED, {"completed_at": ago(1)}, "Succeeded at 2026-05-01 11:59:59 UTC after 2 attempts."),
-        (RunState.DEAD_LETTERED, {"reason": "exhausted", "max_attempts": 2}, "it failed 2 times"),
+        (RunState.DEAD_LETTERED, {"reason": "exhausted", "max_attempts": 2, "failures": 2}, "it failed 2 times"),
         (
             RunState.DEAD_LETTERED,
             {"reason": "exhausted", "max_attempts": 1, "failures": 1, "errors": (ErrorInfo(name="E", message=""),) * 2},
