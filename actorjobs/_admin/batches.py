@@ -21,7 +21,7 @@ from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
-from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
+from actorjobs._jobs.context import JobContext, current_context, next_batch_key, running_context
 from actorjobs._jobs.dispatch.batch import (
     PAGE_SIZE,
     Batch,
@@ -114,7 +114,7 @@ class Batches:
         async def enter() -> tuple[str, bool]:
             """Return the next batch's ID, and whether the batch is resumed."""
             new_batch_id = new_id()
-            batch_key = key if handler is None else ContextInternals(handler).next_batch_key(signature)
+            batch_key = key if handler is None else next_batch_key(handler, signature)
             batch_id = await self._open(new_batch_id, name, outer, tenant=tenant, key=batch_key)
             if callbacks:
                 await self._store_callbacks(batch_id, callbacks, tenants)

@@ -15,7 +15,7 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.context import ContextInternals, JobContext, Signal, Supervisor
+from actorjobs._jobs.context import JobContext, Signal, Supervisor, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
@@ -190,7 +190,7 @@ class RunningAttempt:
 
     @property
     def supervisor(self) -> Supervisor | None:
-        return ContextInternals(self.ctx).supervisor
+        return get_internals(self.ctx).supervisor
 
     @property
     def coroutine(self) -> Any:

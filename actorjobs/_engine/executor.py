@@ -23,7 +23,7 @@ from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import ContextInternals, Signal
+from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
@@ -178,7 +178,7 @@ class Executor:
             # A canceled handler may leave a response pending on its actor's connection, or still be using the actor.
             slot.needs_restart |= slot.actor.restart_on_cancel or isinstance(error, IgnoredCancellation)
         is_restart = isinstance(sole_error(error), RestartActor)
-        internals = ContextInternals(attempt.ctx)
+        internals = get_internals(attempt.ctx)
         budget = RetryBudget(
             retry=definition.retry_for(claim),
             backoff_override=lambda failures, error: definition.backoff_override(

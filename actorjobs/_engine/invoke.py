@@ -23,7 +23,7 @@ from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import ContextInternals, JobContext, split_results
+from actorjobs._jobs.context import JobContext, get_internals, split_results
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
@@ -88,9 +88,8 @@ async def handle(
     `SystemExit` or `KeyboardInterrupt` from a handler ends only the attempt, not the
     worker. If a supervisor repeats the call, `decode()` supplies an unmodified payload.
     """
-    internals = ContextInternals(ctx)
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
-    supervisor = internals.supervisor
+    supervisor = get_internals(ctx).supervisor
     if supervisor is not None and decode is not None:
         call = partial(_invoke_repeatably, definition, [bound], decode, constructor_args, ctx)
     if not definition.is_async:
@@ -100,7 +99,7 @@ async def handle(
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
-        with bind_handler(internals, dispatcher):
+        with bind_handler(ctx, dispatcher):
             return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
     except BaseException as error:
         return error

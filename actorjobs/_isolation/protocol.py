@@ -12,7 +12,7 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._imports import import_object
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.messages import Message, ProtocolError, from_json
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, override_retry
@@ -28,7 +28,7 @@ def encode_attempt_message(
     the child's spans, or `None` if tracing is off.
     """
     claim, ctx = attempt.claim, attempt.ctx
-    internals = ContextInternals(ctx)
+    internals = get_internals(ctx)
     return {
         "kind": "run",
         "script": definition.script,

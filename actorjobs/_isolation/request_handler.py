@@ -15,7 +15,7 @@ from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.journal import JournalServer
 from actorjobs._isolation.messages import Message, to_json
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._jobs.logs import RawLine
@@ -37,7 +37,7 @@ class RequestHandler:
         self.variables = copy_context()
         self.members = [RequestHandler(member, dispatcher, services) for member in attempt.members]
         self._ctx = ctx = attempt.ctx
-        self._backend = ContextInternals(ctx).backend
+        self._backend = get_internals(ctx).backend
         self._dispatcher = dispatcher
         self._services = services
         self._journal = JournalServer(get_journal(ctx)) if isinstance(ctx, DurableContext) else None
@@ -54,7 +54,7 @@ class RequestHandler:
 
     def keep_line(self, fields: Sequence[Any]) -> None:
         """Add a line from the child to the attempt's log."""
-        if (sink := ContextInternals(self._ctx).log_sink) is not None:
+        if (sink := get_internals(self._ctx).log_sink) is not None:
             sink.append(RawLine(float(fields[0]), *map(str, fields[1:])))
 
     async def handle(self, request: Message) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NoReturn, TypeAlias
 
-from actorjobs._jobs.context import C, JobContext, R, split_results
+from actorjobs._jobs.context import C, ContextInternals, JobContext, R, split_results
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs.errors import Fail, InvalidOption
@@ -50,6 +50,7 @@ class ChunkContext(JobContext[C]):
     ) -> None:
         first = members[0]
         is_mixed = any(member.tenant != first.tenant for member in members)
+        sink = first._internals.log_sink if len(members) == 1 else None  # A line may quote any member.
         super().__init__(
             run_id=first.run_id,
             job=first.job,
@@ -63,10 +64,8 @@ class ChunkContext(JobContext[C]):
             app=first.app,
             cancel_reason=first.cancel_reason,
             chunk=tuple(members),
-            _idempotency_key="",
-            _backend=first._backend,
+            _internals=ContextInternals(first._internals.backend, "", log_sink=sink),
             _actor=first._actor,
-            _log_sink=first._log_sink if len(members) == 1 else None,  # A line may quote any member.
         )
         self._complete_all = complete_all
 

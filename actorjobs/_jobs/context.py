@@ -1,6 +1,6 @@
 """The context object that a handler receives for each attempt."""
 
-# `ContextInternals` is the only class that uses the private members of `JobContext`.
+# The functions in this module give the runtime access to the private members of `JobContext`.
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
@@ -137,6 +137,56 @@ class Supervisor(Protocol):
         ...
 
 
+class ContextInternals:
+    """The state of a `JobContext` that the runtime uses and handlers must not."""
+
+    def __init__(
+        self,
+        backend: AttemptBackend,
+        idempotency_key: str,
+        *,
+        original_job: str | None = None,
+        max_size: int = codec.LIMITS.checkpoint,
+        checkpoint: str | None = None,
+        has_stream: bool = False,
+        log_sink: LogSink | None = None,
+    ) -> None:
+        self.backend = backend
+        self.idempotency_key = idempotency_key
+        """The run's idempotency key, without the name of a durable step."""
+        self.original_job = original_job
+        """The job's name before any rename, if known. A durable handler derives keys from it."""
+        self.max_size = max_size
+        """The size limit for a checkpoint or a step result, in bytes."""
+        self.checkpoint = checkpoint
+        """The run's latest checkpoint, as JSON text."""
+        self.has_stream = has_stream
+        """Whether this attempt or an earlier one has written to the stream."""
+        self.log_sink = log_sink
+        self.supervisor: Supervisor | None = None
+
+    def failing_since(self, start: datetime) -> datetime:
+        """Return the later of `start` and the run's latest progress."""
+        return start if self.supervisor is None else max(start, self.supervisor.changed_at or start)
+
+    @property
+    def keep_logs(self) -> KeepLogs | None:
+        return None if self.log_sink is None else self.log_sink.keep
+
+    def keep_record(self, record: logging.LogRecord) -> None:
+        """Keep a record with the attempt, unless an earlier attempt has logged it too."""
+        # A warning or an error may be the only sign that the repeated code took another path.
+        is_repeated = self.supervisor is not None and record.levelno < logging.WARNING and self.supervisor.is_repeating
+        if self.log_sink is not None and not is_repeated:
+            self.log_sink.append(format_record(record))
+
+    def redact(self, result: AttemptResult) -> AttemptResult:
+        """Redact the secrets that the supervisor knows from the attempt's error."""
+        if self.supervisor is None or result.error is None:
+            return result
+        return replace(result, error=self.supervisor.redact(result.error))
+
+
 @dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False, repr=False)
 class JobContext(DispatchMixin, Generic[C]):
     """The current attempt of a run, as passed to its handler.
@@ -187,28 +237,19 @@ class JobContext(DispatchMixin, Generic[C]):
     traceparent: str | None
     deadline: datetime | None
     app: C
-    _idempotency_key: str
     batch: Batch | None = None
     cancel_reason: CancelReason | None = None
     chunk: Sequence[JobContext[C]] = ()
-    _backend: AttemptBackend
+    _internals: ContextInternals
     _meta: str | None = None
     """The run's metadata, as JSON text."""
-    _checkpoint: str | None = None
-    """The run's latest checkpoint, as JSON text."""
     _actor: Actor | None = None
     """The custom `Actor` that performs this run, if the queue has an actor class."""
-    _original_job: str | None = None
-    _max_size: int = codec.LIMITS.checkpoint
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
-    _log_sink: LogSink | None = None
     _batches: Counter[str] | None = None
     """The number of batches that the handler has created, by name and callbacks."""
-    _has_stream: bool = False
-    """Whether this attempt or an earlier one has written to the stream."""
     _checkpoint_digest: str | None = None
-    _supervisor: Supervisor | None = None
 
     @property
     def idempotency_key(self) -> str:
@@ -218,7 +259,7 @@ class JobContext(DispatchMixin, Generic[C]):
         providers. The key is the `idempotency_key` of the dispatch, or the run ID if
         the dispatch had no key.
         """
-        return self._idempotency_key
+        return self._internals.idempotency_key
 
     @property
     def is_last_attempt(self) -> bool:
@@ -254,7 +295,9 @@ class JobContext(DispatchMixin, Generic[C]):
         dictionary does not save it. Call `checkpoint` to do that.
         """
         if self._state is None:
-            self._state = cast("dict[str, Any]", codec.decode(self._checkpoint)) if self._checkpoint else {}
+            self._state = (
+                cast("dict[str, Any]", codec.decode(self._internals.checkpoint)) if self._internals.checkpoint else {}
+            )
         return self._state
 
     def actor(self, kind: type[ActorT]) -> ActorT:
@@ -289,7 +332,7 @@ class JobContext(DispatchMixin, Generic[C]):
         Raises:
             InvalidOption: `fraction` is out of range, or `message` is not a string.
         """
-        await self._backend.save_progress(_check_fraction(fraction), _clip_message(message))
+        await self._internals.backend.save_progress(_check_fraction(fraction), _clip_message(message))
 
     async def checkpoint(self, **state: Any) -> None:
         """Save a checkpoint, which later attempts can read from `ctx.state`.
@@ -308,11 +351,11 @@ class JobContext(DispatchMixin, Generic[C]):
                 transaction keeps the run locked.
         """
         require_commit()
-        stored, text = checkpoint_codec(self._max_size).encode(state)
-        if self._has_stream:
-            await self._backend.seal_stream(self._stream_source(), digest_checkpoint(text))
-        await self._backend.save_checkpoint(stored)
-        self._checkpoint = text
+        stored, text = checkpoint_codec(self._internals.max_size).encode(state)
+        if self._internals.has_stream:
+            await self._internals.backend.seal_stream(self._stream_source(), digest_checkpoint(text))
+        await self._internals.backend.save_checkpoint(stored)
+        self._internals.checkpoint = text
         self._checkpoint_digest = None
         self._state = stored
 
@@ -335,12 +378,12 @@ class JobContext(DispatchMixin, Generic[C]):
         """
         source = self._stream_source()
         text = _stream_codec().encode_text(value)
-        self._has_stream = True
-        await self._backend.write_stream(source, text)
+        self._internals.has_stream = True
+        await self._internals.backend.write_stream(source, text)
 
     def _stream_source(self) -> Source:
         if self._checkpoint_digest is None:
-            self._checkpoint_digest = digest_checkpoint(self._checkpoint)
+            self._checkpoint_digest = digest_checkpoint(self._internals.checkpoint)
         return Source(checkpoint=self._checkpoint_digest)
 
     async def complete_in(self, tx: Transaction, result: Any = None) -> None:
@@ -368,7 +411,7 @@ class JobContext(DispatchMixin, Generic[C]):
                 await session.commit()
             ```
         """
-        await self._backend.complete_in(resolve_transaction(tx), result)
+        await self._internals.backend.complete_in(resolve_transaction(tx), result)
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await self._send(self._as_child(build_request(job, *args, **kwargs)))
@@ -427,7 +470,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def _on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Await `make()` on the event loop, from the thread of a `def` handler."""
-        return cast("T", self._backend.run_on_loop(make))
+        return cast("T", self._internals.backend.run_on_loop(make))
 
     if not TYPE_CHECKING:
 
@@ -441,108 +484,30 @@ class JobContext(DispatchMixin, Generic[C]):
         return f"<{type(self).__name__} of run {self.run_id}, attempt {self.attempt} of job {self.job!r}>"
 
 
-class ContextInternals:
-    """The runtime's view of a `JobContext`, with operations not meant for handlers.
+def get_internals(context: JobContext[Any]) -> ContextInternals:
+    return context._internals
 
-    The view has no state of its own, so create one wherever it is needed.
+
+def next_batch_key(context: JobContext[Any], identity: str) -> str:
+    """Return the key of the handler's next batch with this name and these callbacks.
+
+    The key starts with the run ID, and is the same in every attempt.
+
+    Raises:
+        InvalidOption: The handler performs a chunk.
     """
-
-    __slots__ = ("context",)
-
-    def __init__(self, context: JobContext[Any]) -> None:
-        self.context = context
-
-    @property
-    def supervisor(self) -> Supervisor | None:
-        return self.context._supervisor
-
-    def failing_since(self, start: datetime) -> datetime:
-        """Return the later of `start` and the run's latest progress."""
-        supervisor = self.supervisor
-        return start if supervisor is None else max(start, supervisor.changed_at or start)
-
-    @property
-    def has_stream(self) -> bool:
-        return self.context._has_stream
-
-    @property
-    def backend(self) -> AttemptBackend:
-        return self.context._backend
-
-    @property
-    def idempotency_key(self) -> str:
-        """The run's idempotency key, without the name of a durable step."""
-        return self.context._idempotency_key
-
-    @property
-    def original_job(self) -> str:
-        """The job's name before any rename, from which a durable handler derives keys."""
-        return self.context._original_job or self.context.job
-
-    @property
-    def max_size(self) -> int:
-        """The size limit for a checkpoint or a step result, in bytes."""
-        return self.context._max_size
-
-    @max_size.setter
-    def max_size(self, limit: int) -> None:
-        self.context._max_size = limit
-
-    @property
-    def checkpoint(self) -> str | None:
-        """The run's latest checkpoint, as JSON text."""
-        return self.context._checkpoint
-
-    @property
-    def keep_logs(self) -> KeepLogs | None:
-        sink = self.context._log_sink
-        return None if sink is None else sink.keep
-
-    @property
-    def log_sink(self) -> LogSink | None:
-        return self.context._log_sink
-
-    def keep_record(self, record: logging.LogRecord) -> None:
-        """Keep a record with the attempt, unless an earlier attempt has logged it too."""
-        sink = self.context._log_sink
-        supervisor = self.context._supervisor
-        # A warning or an error may be the only sign that the repeated code took another path.
-        is_repeated = supervisor is not None and record.levelno < logging.WARNING and supervisor.is_repeating
-        if sink is not None and not is_repeated:
-            sink.append(format_record(record))
-
-    def redact(self, result: AttemptResult) -> AttemptResult:
-        """Redact the secrets that the supervisor knows from the attempt's error."""
-        supervisor = self.context._supervisor
-        if supervisor is None or result.error is None:
-            return result
-        return replace(result, error=supervisor.redact(result.error))
-
-    def next_batch_key(self, identity: str) -> str:
-        """Return the key of the handler's next batch with this name and these callbacks.
-
-        The key starts with the run ID, and is the same in every attempt.
-
-        Raises:
-            InvalidOption: The handler performs a chunk.
-        """
-        context = self.context
-        if context.chunk:
-            raise InvalidOption(
-                "A handler with chunk= cannot create batches, because a retry may have other runs in its chunk. "
-                "Dispatch a job that creates the batch."
-            )
-        scope = effect_scope.get()
-        if scope is not None:
-            return scope.effect_key("Creating a batch", identity, spans_checkpoints=True)[0].removeprefix(GENERATED_KEY)
-        if context._batches is None:
-            context._batches = Counter()
-        context._batches[identity] += 1
-        return f"{context.run_id}:{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
-
-    def on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Await `make()` on the event loop, from the thread of a `def` handler."""
-        return self.context._on_loop(make)
+    if context.chunk:
+        raise InvalidOption(
+            "A handler with chunk= cannot create batches, because a retry may have other runs in its chunk. "
+            "Dispatch a job that creates the batch."
+        )
+    scope = effect_scope.get()
+    if scope is not None:
+        return scope.effect_key("Creating a batch", identity, spans_checkpoints=True)[0].removeprefix(GENERATED_KEY)
+    if context._batches is None:
+        context._batches = Counter()
+    context._batches[identity] += 1
+    return f"{context.run_id}:{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):
@@ -556,7 +521,7 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
     def __init__(self, context: JobContext[Any]) -> None:
         fields = {name: getattr(context, name) for name in ("run_id", "job", "attempt", "tenant", "trace_id")}
         super().__init__(_LOGGER, fields)
-        self._attempt = ContextInternals(context)
+        self._attempt = get_internals(context)
 
     def _is_kept(self, level: int) -> bool:
         keep = self._attempt.keep_logs
@@ -660,7 +625,7 @@ def get_context_from(variables: Context) -> JobContext[Any] | None:
 
 
 def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:
-    return handler.context if isinstance(handler, ContextInternals) else None
+    return cast("JobContext[Any]", handler) if isinstance(handler, JobContext) else None
 
 
 @cache

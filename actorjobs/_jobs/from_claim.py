@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from actorjobs._jobs.context import AttemptBackend, JobContext
+from actorjobs._jobs.context import AttemptBackend, ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.durable.context import DurableContext
@@ -43,15 +43,17 @@ def build_context(
         deadline=deadline,
         app=app,
         batch=batch,
-        _idempotency_key=claim.deduplication_key or claim.run_id,
-        _original_job=original_job,
-        _backend=backend,
+        _internals=ContextInternals(
+            backend,
+            claim.deduplication_key or claim.run_id,
+            original_job=original_job,
+            checkpoint=claim.checkpoint,
+            max_size=definition.max_size,
+            log_sink=log_sink,
+            has_stream=bool(claim.has_stream),
+        ),
         _meta=claim.meta,
-        _checkpoint=claim.checkpoint,
         _actor=actor,
-        _max_size=definition.max_size,
-        _log_sink=log_sink,
-        _has_stream=bool(claim.has_stream),
     )
 
 

@@ -7,8 +7,7 @@ from contextvars import ContextVar
 from functools import cache
 
 from actorjobs._compat.logging import intercept_records
-from actorjobs._jobs.context import ContextInternals
-from actorjobs._jobs.dispatch.routing import running_handler
+from actorjobs._jobs.context import ContextInternals, get_internals, running_context
 from actorjobs._jobs.logs import JOB_LOGGER
 
 is_capture_paused: ContextVar[bool] = ContextVar("actorjobs_is_capture_paused", default=False)
@@ -34,9 +33,10 @@ def _capture(logger: logging.Logger, record: logging.LogRecord) -> bool:
 
 
 def _find_capturing_attempt(logger: logging.Logger, level: int) -> ContextInternals | None:
-    attempt = running_handler.get()
-    if not isinstance(attempt, ContextInternals):
+    ctx = running_context()
+    if ctx is None:
         return None
+    attempt = get_internals(ctx)
     keep = attempt.keep_logs
     if keep is None or not keep.all_loggers or level < keep.level or is_capture_paused.get():
         return None

@@ -17,7 +17,7 @@ from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch, BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal, get_journal
@@ -162,7 +162,7 @@ async def _encode_log(
         ctx = attempt.ctx
         texts = group_by_hidden_fields(get_journal(ctx).entries.values() if isinstance(ctx, DurableContext) else ())
         texts[definition.hidden_fields] += (claim.payload, claim.constructor_args, result.value)
-        texts[definition.hidden_fields - {""}] += (claim.meta, claim.checkpoint, ContextInternals(ctx).checkpoint)
+        texts[definition.hidden_fields - {""}] += (claim.meta, claim.checkpoint, get_internals(ctx).checkpoint)
         lines = log.lines()
         length = sum(len(text or "") for group in texts.values() for text in group)
         length += sum(len(line.message) + len(line.traceback) for line in lines)
@@ -277,7 +277,7 @@ async def complete_attempts(
 
     settlements: list[Settlement] = []
     for attempt, success in zip(attempts, successes, strict=True):
-        backend = ContextInternals(attempt.ctx).backend
+        backend = get_internals(attempt.ctx).backend
         if isinstance(backend, StoreBackend) and backend.stream is not None:
             await backend.stream.complete_in(tx)
         attempt.complete(partial(confirm, attempt.claim.run_id, success))

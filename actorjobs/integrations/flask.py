@@ -21,6 +21,7 @@ from contextvars import Context
 from functools import cached_property, partial
 from typing import Any
 
+from actorjobs._jobs.context import get_internals
 from actorjobs._support.framework_hooks import runtime_openers
 
 try:
@@ -30,7 +31,7 @@ except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
 from actorjobs._imports import CLIENT_MODULES, preload
-from actorjobs._jobs.context import ContextInternals, running_context
+from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime.inline.perform import LocalBackend
@@ -201,7 +202,7 @@ def _handler_context(*, in_thread: bool) -> AbstractContextManager[object]:
     """Return a new application context if the running handler's job belongs to an extension."""
     ctx = running_context()
     # An inline handler keeps its caller's context, and with it the caller's database session.
-    if ctx is None or (isinstance(ContextInternals(ctx).backend, LocalBackend) and has_app_context()):
+    if ctx is None or (isinstance(get_internals(ctx).backend, LocalBackend) and has_app_context()):
         return nullcontext()
     owner = _find_owner(ctx.job)
     # The teardown functions of a `def` handler must run in its thread, which owns its connections.

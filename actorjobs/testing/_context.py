@@ -14,7 +14,7 @@ from typing import Any, TypedDict, TypeVar, overload
 from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.context import C, Signal
+from actorjobs._jobs.context import C, ContextInternals, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
@@ -104,13 +104,15 @@ class FakeContext(DurableContext[C]):
             traceparent=fields.get("traceparent") or new_traceparent(),
             deadline=fields.get("deadline"),
             app=app,
-            _backend=self._local_backend,
-            _idempotency_key=fields.get("idempotency_key") or run_id,
+            _internals=ContextInternals(
+                self._local_backend,
+                fields.get("idempotency_key") or run_id,
+                checkpoint=codec.encode(state, what="state") if state else None,
+            ),
             _meta=codec.encode(fields.get("meta", {})),
             _actor=fields.get("actor"),
             batch=fields.get("batch"),
             cancel_reason=fields.get("cancel_reason"),
-            _checkpoint=codec.encode(state, what="state") if state else None,
         )
         self._recorder = RecordingDispatcher()
         self._recorder._runs.add_running(run_id)

@@ -13,7 +13,7 @@ from typing import Any
 from actorjobs._codec import decode, encode
 from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify_with_traceback
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, decide
@@ -142,7 +142,7 @@ class InlineDispatcher(BaseDispatcher):
         stored.has_journal = bool(journal.entries)
         # A journal drops the traceback of an error that it handles itself.
         traceback = returned.__traceback__ if isinstance(returned, BaseException) else None
-        result = _classify(returned, definition, envelope, ContextInternals(ctx))
+        result = _classify(returned, definition, envelope, ctx)
         _settle(stored, result)
         if isinstance(returned, AttemptResult):
             if returned.error is not None:
@@ -190,8 +190,9 @@ class _Backend(LocalBackend):
         return returned
 
 
-def _classify(returned: CallResult, definition: Definition, envelope: Envelope, ctx: ContextInternals) -> AttemptResult:
-    result = returned if ctx.supervisor is None else ctx.supervisor.conclude(returned)
+def _classify(returned: CallResult, definition: Definition, envelope: Envelope, ctx: JobContext[Any]) -> AttemptResult:
+    internals = get_internals(ctx)
+    result = returned if internals.supervisor is None else internals.supervisor.conclude(returned)
     if isinstance(result, BaseException):
         constructor_args = encode_constructor_args(envelope)
         budget = RetryBudget(
@@ -201,7 +202,7 @@ def _classify(returned: CallResult, definition: Definition, envelope: Envelope, 
             failures=0,
             elapsed=0.0,
         )
-        result = ctx.redact(classify_with_traceback(result, ctx.context.cancel_reason, budget))
+        result = internals.redact(classify_with_traceback(result, ctx.cancel_reason, budget))
     redactor = Redactor(definition.hidden_fields, envelope.payload, envelope.constructor_args)
     return replace(result, error=result.error and redactor.recorded_error(result.error))
 

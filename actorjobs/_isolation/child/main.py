@@ -38,7 +38,7 @@ from actorjobs._isolation.messages import Message, from_json
 from actorjobs._isolation.process_state import restore_environment
 from actorjobs._isolation.protocol import decode_retry, encode_result_message
 from actorjobs._jobs.chunks import ChunkContext, Payloads
-from actorjobs._jobs.context import ContextInternals, JobContext, Signal
+from actorjobs._jobs.context import JobContext, Signal, get_internals
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch
@@ -213,7 +213,7 @@ class Child:
         task = backend.task = start_task(work, name=ctx.run_id, context=variables)
         reason = await self._wait(task, definition, ctx)
         backend.close()
-        internals = ContextInternals(ctx)
+        internals = get_internals(ctx)
         result = asyncio.CancelledError() if task.cancelled() else task.result()
         if internals.supervisor is not None:
             result = internals.supervisor.conclude(result)
@@ -252,7 +252,7 @@ class Child:
             context.cancel_reason = reason
         if definition.is_async:
             Cancellation(task).request()
-        if (supervisor := ContextInternals(ctx).supervisor) is not None:
+        if (supervisor := get_internals(ctx).supervisor) is not None:
             supervisor.notify(Signal.INTERRUPT)
         await asyncio.wait({task})
         return reason

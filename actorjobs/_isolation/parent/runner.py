@@ -12,7 +12,7 @@ from actorjobs._engine.invoke import build_result, with_middleware
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.parent.pool import ProcessPool
-from actorjobs._jobs.context import ContextInternals, split_results
+from actorjobs._jobs.context import split_results
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import bind_handler
 from actorjobs._model.lifecycle import AttemptResult
@@ -44,7 +44,7 @@ class ChildProcessRunner:
         self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
     ) -> CallResult:
         """Return the handler's result or error. The child validates the payload."""
-        with bind_handler(ContextInternals(attempt.ctx), self._dispatcher):
+        with bind_handler(attempt.ctx, self._dispatcher):
             return await self._run(attempt, definition)
 
     async def _run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:

@@ -8,7 +8,7 @@ from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, TypeVar
 
 from actorjobs._jobs.chunks import ChunkContext
-from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import running_handler, tenant
 
@@ -44,7 +44,7 @@ def _as_handler(definition: Definition | None, ctx: JobContext[Any]) -> Generato
     from actorjobs._jobs.durable.context import DurableContext, get_journal
 
     if definition is not None:
-        ContextInternals(ctx).max_size = definition.max_size
+        get_internals(ctx).max_size = definition.max_size
     with ExitStack() as stack:
         if ctx.tenant is not None:
             stack.enter_context(tenant(ctx.tenant))

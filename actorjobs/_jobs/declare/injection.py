@@ -14,7 +14,7 @@ from contextvars import copy_context
 from inspect import BoundArguments, Parameter
 from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
-from actorjobs._jobs.context import ContextInternals, running_context
+from actorjobs._jobs.context import get_internals, running_context
 from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolve
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.sessions import track_sessions, watch_injected
@@ -220,7 +220,7 @@ def _call_in_scope_sync(supply: Supply, call: Callable[..., Any]) -> Any:
 
     hold_scope = functools.partial(capture_result, lambda: _call_in_scope(supply, wait_for_thread))
     ctx = running_context()
-    run = run_in_new_loop if ctx is None else ContextInternals(ctx).backend.run_on_loop
+    run = run_in_new_loop if ctx is None else get_internals(ctx).backend.run_on_loop
     with ThreadPoolExecutor(1) as waiter:
         scope: Future[Any] = waiter.submit(copy_context().run, run, hold_scope)
         try:

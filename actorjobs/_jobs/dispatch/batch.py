@@ -213,7 +213,7 @@ class Batch:
 
     def _match_sync(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         if self._is_resumed and (handler := running_handler.get()) is not None:
-            return handler.on_loop(partial(self._match, envelopes))
+            return handler._on_loop(partial(self._match, envelopes))
         return envelopes
 
     def _request(self, job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
@@ -227,7 +227,7 @@ class Batch:
     def _adopt(self, envelope: Envelope) -> Envelope:
         tenant = self._tenants.get(envelope.tenant, envelope.tenant)
         handler = running_handler.get()
-        added_by = None if handler is None else (handler.context.run_id, handler.context.attempt)
+        added_by = None if handler is None else (handler.run_id, handler.attempt)
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:

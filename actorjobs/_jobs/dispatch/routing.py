@@ -27,8 +27,8 @@ logger = logging.getLogger("actorjobs.worker")
 T = TypeVar("T")
 
 
-class ParentRun(Protocol):
-    """The fields that a dispatch inherits from the running handler."""
+class RunningHandler(Protocol):
+    """The subset of `JobContext` that a dispatch depends on."""
 
     run_id: str
     tenant: str | None
@@ -38,14 +38,7 @@ class ParentRun(Protocol):
     @property
     def chunk(self) -> Sequence[object]: ...
 
-
-class RunningHandler(Protocol):
-    """The subset of `ContextInternals` that a dispatch depends on."""
-
-    @property
-    def context(self) -> ParentRun: ...
-
-    def on_loop(self, make: Callable[[], Awaitable[T]]) -> T: ...
+    def _on_loop(self, make: Callable[[], Awaitable[T]]) -> T: ...
 
 
 class EffectScope(Protocol):
@@ -187,10 +180,9 @@ def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     Returns:
         A context manager to call the handler in. The variables expire when it exits.
     """
-    run = handler.context
-    lifetime = Lifetime(run.run_id, run.tenant, run.traceparent)
+    lifetime = Lifetime(handler.run_id, handler.tenant, handler.traceparent)
     current_lifetime.set(lifetime)
-    _tenant.set(run.tenant)
+    _tenant.set(handler.tenant)
     running_handler.set(handler)
     _override.set(dispatcher)
     if effect_scope.get() is not None:  # A step is performing another run inline.
@@ -288,9 +280,9 @@ def inherited_fields() -> dict[str, str]:
     if handler is None:
         fields = dict(_trace.get() or {})
     else:
-        fields = {"traceparent": handler.context.traceparent or new_traceparent()}
-        if len(handler.context.chunk) <= 1:  # A shared call belongs to none of its runs.
-            fields["parent"] = handler.context.run_id
+        fields = {"traceparent": handler.traceparent or new_traceparent()}
+        if len(handler.chunk) <= 1:  # A shared call belongs to none of its runs.
+            fields["parent"] = handler.run_id
     tenant = _tenant.get()
     if tenant is not None:
         fields["tenant"] = tenant

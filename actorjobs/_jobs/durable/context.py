@@ -18,7 +18,7 @@ from uuid import UUID, uuid5
 from typing_extensions import ParamSpec, TypeVar, Unpack
 
 from actorjobs._codec import TypeCodec
-from actorjobs._jobs.context import C, ContextInternals, JobContext
+from actorjobs._jobs.context import C, JobContext
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
@@ -242,8 +242,8 @@ class DurableContext(JobContext[C]):
         Returns:
             The UUID.
         """
-        job = ContextInternals(self).original_job
-        return uuid5(_UUID_NAMESPACE, repr((job, self.tenant, self._idempotency_key, self._qualify(name))))
+        job = self._internals.original_job or self.job
+        return uuid5(_UUID_NAMESPACE, repr((job, self.tenant, self._internals.idempotency_key, self._qualify(name))))
 
     @contextmanager
     def scope(self, name: str | int | UUID) -> Generator[None]:
@@ -299,7 +299,11 @@ class DurableContext(JobContext[C]):
         The replay of a run that has compensated gets a new key.
         """
         current = self._running_step
-        return self._idempotency_key if current is None else f"{self._idempotency_key}/{current.step.name}"
+        return (
+            self._internals.idempotency_key
+            if current is None
+            else f"{self._internals.idempotency_key}/{current.step.name}"
+        )
 
     @property
     def step_failures(self) -> int:
@@ -948,7 +952,7 @@ def _check_timeout(timeout: object) -> float | None:
 
 def attach_journal(ctx: DurableContext[Any], backend: JournalBackend, options: JournalOptions) -> Journal:
     """Give a new context its journal, and return the journal."""
-    ctx._journal = ctx._supervisor = Journal(ctx, backend, options)
+    ctx._journal = ctx._internals.supervisor = Journal(ctx, backend, options)
     ctx._dispatch_names = {}
     return ctx._journal
 

@@ -17,7 +17,7 @@ import anyio
 
 from actorjobs import _codec as codec
 from actorjobs._compat.asyncio import find_running_loop
-from actorjobs._jobs.context import ContextInternals, checkpoint_codec
+from actorjobs._jobs.context import checkpoint_codec, get_internals
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import Blocker, Branch, BranchOutcome, Failure, discard
@@ -127,7 +127,7 @@ class StepTry:
 
     async def seal_stream(self, checkpoint: str | None = None, tx: Transaction | None = None) -> None:
         """Flush the stream, because code that has been recorded never writes again."""
-        ctx = ContextInternals(self.journal.ctx)
+        ctx = get_internals(self.journal.ctx)
         if ctx.has_stream:
             digest = digest_checkpoint(checkpoint)
             try:
@@ -165,9 +165,10 @@ class StepTry:
             content = (content, self.entry.checkpoint)
         digest = effect_digest(content)
         self._effects[digest] = self._effects.get(digest, 0) + 1
-        step = step_digest(ContextInternals(ctx).idempotency_key, self.step.name)
+        internals = get_internals(ctx)
+        step = step_digest(internals.idempotency_key, self.step.name)
         effect = f"{step}:{digest}:{self._effects[digest]}"
-        shared_key = sha256(f"{ContextInternals(ctx).original_job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        shared_key = sha256(f"{internals.original_job or ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
         if not spans_checkpoints and self.entry.checkpoint is not None:
             effect += f":{effect_digest(self.entry.checkpoint)}"  # `StepKeys` matches dispatches per checkpoint.
         return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
@@ -175,7 +176,7 @@ class StepTry:
     async def checkpoint(self, state: dict[str, Any]) -> None:
         self.check_running("checkpoint()")
         require_commit()
-        stored, text = checkpoint_codec(ContextInternals(self.journal.ctx).max_size).encode(state)
+        stored, text = checkpoint_codec(get_internals(self.journal.ctx).max_size).encode(state)
         await self.seal_stream(text)
         self.entry = self.entry._replace(seq=self.journal.next_seq(), checkpoint=text)
         await self.journal.save(self.entry)
@@ -208,19 +209,13 @@ class StepTry:
             ResultInvalid: The value cannot be stored.
         """
         returns = self.step.returns
-        draft = self.entry
-        return Entry(
-            draft.name,
-            draft.kind,
-            DONE,
+        return self.entry._replace(
+            state=DONE,
             seq=self.journal.next_seq() if self.recorded is None else self.recorded.seq,
-            branch=draft.branch,
-            failures=draft.failures,
-            result=returns.with_limit(ContextInternals(self.journal.ctx).max_size).encode(returns.conform(value))[1],
-            error=draft.error,
+            result=returns.with_limit(get_internals(self.journal.ctx).max_size).encode(returns.conform(value))[1],
             hidden_fields=encode_names(returns.hidden_fields | self.hidden_fields),
-            started_at=draft.started_at,
-            role=draft.role,
+            checkpoint=None,
+            due_at=None,
         )
 
     def failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED, *, redact: bool = True) -> Expiry:
@@ -347,7 +342,7 @@ def on_loop(journal: Journal, make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` on the event loop, from the thread of a `def` handler or step."""
     if journal.gate.is_finished:  # The handler was abandoned, and the event loop may be gone.
         journal.gate.stop()
-    value, error = ContextInternals(journal.ctx).backend.run_on_loop(partial(capture_result, make))
+    value, error = get_internals(journal.ctx).backend.run_on_loop(partial(capture_result, make))
     if isinstance(error, asyncio.CancelledError):
         journal.gate.stop()
     return cast("T", unwrap_result(value, error))

@@ -22,7 +22,7 @@ from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.chunks import ChunkContext, Payloads
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
@@ -203,10 +203,10 @@ def build_context(
         traceparent=new_traceparent(envelope.traceparent),
         deadline=deadline,
         app=app,
-        _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _backend=backend,
+        _internals=ContextInternals(
+            backend, envelope.deduplication_key or envelope.idempotency_key or envelope.id, max_size=definition.max_size
+        ),
         _meta=codec.encode(envelope.meta),
-        _max_size=definition.max_size,
     )
     if isinstance(ctx, DurableContext):
         options = JournalOptions(

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from actorjobs._codec import truncate_error
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import StepState
@@ -96,7 +96,7 @@ class StreamWriter:
         ctx = self._attempt.ctx
         entries = get_journal(ctx).entries.values() if isinstance(ctx, DurableContext) else ()
         finished = {entry.name for entry in entries if entry.state != StepState.PENDING}
-        self._stream.finish(digest_checkpoint(ContextInternals(ctx).checkpoint), finished)
+        self._stream.finish(digest_checkpoint(get_internals(ctx).checkpoint), finished)
 
     async def _flush_for(self, tx: Transaction) -> None:
         """Make sure that the values so far are stored by the time that `tx` commits."""

@@ -11,7 +11,7 @@ from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, Te
 from pydantic_ai.exceptions import ToolRetryError
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.gate import Gate
 from actorjobs._jobs.durable.steps import StepTry
@@ -54,7 +54,7 @@ async def record_output(process: Callable[[], Awaitable[object]], returns: codec
         return {"retry": str(error.__cause__ or error)}
     current.hidden_fields |= returns.hidden_fields
     try:
-        limited = returns.with_limit(ContextInternals(current.journal.ctx).max_size)
+        limited = returns.with_limit(get_internals(current.journal.ctx).max_size)
         return {"output": limited.encode(returns.conform(value))[0]}
     except ResultInvalid as error:
         current.journal.gate.reject(

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import orjson
 
 import actorjobs as aj
-from actorjobs._jobs.context import Signal
+from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.dispatch.request import DispatchRequest
 from actorjobs._jobs.dispatch.routing import with_step_key
 from actorjobs._jobs.durable.backend import Expiry
@@ -371,8 +371,7 @@ class _Attempt:
             traceparent=None,
             deadline=None,
             app=None,
-            _backend=LocalBackend(),
-            _idempotency_key="run",
+            _internals=ContextInternals(LocalBackend(), "run"),
         )
         self.ctx.simulated = self
         self.journal = attach_journal(self.ctx, self, JournalOptions(None, RETRY, STEP_TIMEOUT, is_new=number == 1))

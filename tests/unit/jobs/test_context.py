@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from actorjobs import DurableContext
 from actorjobs._jobs.chunks import Payloads
-from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
+from actorjobs._jobs.context import JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.dispatch.batch import Batch
@@ -282,7 +282,7 @@ async def test_current_context_is_available_only_inside_a_handler() -> None:
         return await asyncio.to_thread(current_context)
 
     async def handler() -> None:
-        bind_handler(ContextInternals(ctx), RecordingDispatcher())
+        bind_handler(ctx, RecordingDispatcher())
         assert current_context() is running_context() is ctx
         assert await asyncio.create_task(nested()) is ctx
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
@@ -212,7 +212,7 @@ def test_envelope_uses_the_current_tenant() -> None:
 
 async def test_envelope_continues_the_trace_of_the_running_handler() -> None:
     context = fake_context()
-    bind_handler(ContextInternals(context), RecordingDispatcher())
+    bind_handler(context, RecordingDispatcher())
     envelope = welcome.envelope(Welcome(email="a"))
     assert envelope.trace_id == context.trace_id == parse_trace_id(context.traceparent)
     assert envelope.parent == context.run_id
