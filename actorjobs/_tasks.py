@@ -114,6 +114,10 @@ def portal_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+async def _call(make: Callable[[], Awaitable[T]]) -> T:
+    return await make()
+
+
 def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` on `loop` from another thread, and return its result.
 
@@ -128,10 +132,7 @@ def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]
     if find_running_loop() is loop:
         raise InvalidOption("Cannot make a blocking call on the runtime's event loop. Use `await` instead.")
 
-    async def work() -> T:
-        return await make()
-
-    return wait_for_result(asyncio.run_coroutine_threadsafe(work(), loop))
+    return wait_for_result(asyncio.run_coroutine_threadsafe(_call(make), loop))
 
 
 def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
@@ -142,11 +143,8 @@ def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
     if is_gevent_patched():
         return wait_for_result(start_native_loop(make))
 
-    async def work() -> T:
-        return await make()
-
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(copy_context().run, asyncio.run, work()).result()
+        return thread.submit(copy_context().run, asyncio.run, _call(make)).result()
 
 
 async def capture_result(make: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:

@@ -6,12 +6,12 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import orjson
 from pydantic import BaseModel, TypeAdapter
 
-from actorjobs._codec.invalid_values import Path
+from actorjobs._codec.invalid_values import InvalidValue, Path
 
 _LOSSLESS = frozenset(
     """
@@ -80,14 +80,7 @@ def _allows_extra(node: Mapping[str, Any]) -> bool:
     return bool(node.get("config", {}).get("extra_fields_behavior") == "allow")
 
 
-class Change(NamedTuple):
-    """The path to a value that would change, and an explanation that quotes no data."""
-
-    path: Path
-    reason: str
-
-
-def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = ()) -> Change | None:
+def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = ()) -> InvalidValue | None:
     """Return the first difference between a value and its decoded copy, if any.
 
     A tuple may arrive as a list. With `allow_untyped`, any value may arrive as plain JSON
@@ -102,7 +95,7 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
     if pairs is None:
         if allow_untyped and _became_json(sent, received):
             return _find_record_change(sent, received, path) if _is_record(sent) else None
-        return Change(path, _explain(sent, received)) if _can_compare(sent) else None
+        return InvalidValue(path, _explain(sent, received)) if _can_compare(sent) else None
     for key, before, after in pairs:
         change = find_change(before, after, allow_untyped=allow_untyped, path=(*path, key))
         if change is not None:
@@ -110,7 +103,7 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
     return None
 
 
-def _find_record_change(sent: object, data: object, path: Path) -> Change | None:
+def _find_record_change(sent: object, data: object, path: Path) -> InvalidValue | None:
     """Check an untyped record by decoding it as its own class, as a reader would."""
     record: Any = type(sent)
     try:
@@ -127,14 +120,14 @@ def _get_adapter(record: type[object]) -> TypeAdapter[Any]:
 
 def _find_key_change(
     sent: Mapping[Any, Any], received: Mapping[Any, Any], *, allow_untyped: bool, path: Path
-) -> Change | None:
+) -> InvalidValue | None:
     """Compare two mappings whose keys differ, usually because JSON keys are strings."""
     converted = [key for key in sent if key not in received and not isinstance(key, str)]
     if not converted:
-        return Change(path, _explain(sent, received))
+        return InvalidValue(path, _explain(sent, received))
     if allow_untyped and len(sent) == len(received):
         return find_change(dict(zip(received, sent.values(), strict=True)), received, allow_untyped=True, path=path)
-    return Change(
+    return InvalidValue(
         path,
         f"has a key of type {type(converted[0]).__name__}, which would arrive as str. "
         "Declare the type of the keys, or convert them to strings first.",

@@ -280,7 +280,7 @@ class RunningAttempt:
             self._cancellation.request()
         elif self.is_cancelable:
             self._task.cancel()
-        self._timers.append(self._clock.call_later(CANCEL_GRACE_SECONDS, self.abandon))
+        self.call_later(CANCEL_GRACE_SECONDS, self.abandon)
         self.notify(Signal.INTERRUPT)
 
     def request_cancel(self, *, force: bool) -> None:

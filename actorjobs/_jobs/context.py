@@ -29,7 +29,7 @@ from actorjobs._jobs.dispatch.request import (
     RunHandle,
     build_request,
 )
-from actorjobs._jobs.dispatch.routing import RunningHandler, effect_scope, running_handler
+from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
@@ -295,9 +295,7 @@ class JobContext(DispatchMixin, Generic[C]):
         dictionary does not save it. Call `checkpoint` to do that.
         """
         if self._state is None:
-            self._state = (
-                cast("dict[str, Any]", codec.decode(self._internals.checkpoint)) if self._internals.checkpoint else {}
-            )
+            self._state = cast("dict[str, Any]", codec.decode(self._internals.checkpoint or "{}"))
         return self._state
 
     def actor(self, kind: type[ActorT]) -> ActorT:
@@ -616,16 +614,12 @@ def current_context() -> JobContext[Any]:
 
 def running_context() -> JobContext[Any] | None:
     """Return the context of the running handler, or `None` outside a handler."""
-    return _get_context(running_handler.get())
+    return cast("JobContext[Any] | None", running_handler.get())
 
 
 def get_context_from(variables: Context) -> JobContext[Any] | None:
     """Return the `JobContext` in a `contextvars` context, if any. Thread-safe."""
-    return _get_context(running_handler.get_from(variables))
-
-
-def _get_context(handler: RunningHandler | None) -> JobContext[Any] | None:
-    return cast("JobContext[Any]", handler) if isinstance(handler, JobContext) else None
+    return cast("JobContext[Any] | None", running_handler.get_from(variables))
 
 
 @cache

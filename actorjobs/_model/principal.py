@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Literal, NamedTuple, TypeAlias, cast, get_args
+from typing import Literal, NamedTuple, TypeAlias, cast
 
 from actorjobs._support.lifetime import ExpiringVar
+from actorjobs._support.validation import check_choice
 from actorjobs.errors import InvalidOption, describe
 
 Via: TypeAlias = Literal["dashboard", "api", "cli", "code"]
@@ -60,8 +61,5 @@ def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
         raise InvalidOption(
             f"Expected the principal's name to be a non-empty string, such as 'ann@example.org', got {received}."
         )
-    if via not in get_args(Via):
-        received = repr(via[:64]) if isinstance(cast(object, via), str) else describe(via)
-        raise InvalidOption(f"Expected via to be one of: {', '.join(get_args(Via))}. Got {received}.")
-    with _principal.bind(Principal(name, via)):
+    with _principal.bind(Principal(name, check_choice(via, "via", Via))):
         yield

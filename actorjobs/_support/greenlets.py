@@ -56,7 +56,7 @@ def start_native_loop(make: Callable[[], Awaitable[T]]) -> Future[T]:
             return runner.run(main())
 
     # Use the thread pool, because a raw thread cannot be joined and crashes Python if it ends during exit.
-    gevent.get_hub().threadpool.spawn(copy_context().run, _resolve, future, run)
+    gevent.get_hub().threadpool.spawn(copy_context().run, resolve_future, future, run)
     return future
 
 
@@ -94,15 +94,14 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future = Future[T]()
-        future.set_running_or_notify_cancel()
-        import_module("gevent").spawn(_resolve, future, lambda: fn(*args, **kwargs))
+        import_module("gevent").spawn(resolve_future, future, lambda: fn(*args, **kwargs))
         return future
 
 
-def _resolve(future: Future[T], call: Callable[[], T]) -> None:
-    try:
-        result = call()
-    except BaseException as error:
-        future.set_exception(error)
-    else:
-        future.set_result(result)
+def resolve_future(future: Future[T], work: Callable[[], T]) -> None:
+    """Call `work` and pass its outcome to the future, unless the future was canceled."""
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)

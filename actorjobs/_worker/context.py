@@ -66,7 +66,7 @@ class ContextBuilder:
     keep_logs: KeepLogs | None
 
     def __post_init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         track_sessions()
         if self.keep_logs is not None and self.keep_logs.all_loggers:
             install_capture()
@@ -75,14 +75,7 @@ class ContextBuilder:
         claim = attempt.claim
         if (claim.attempt > 1 or claim.replay_of) and not definition.is_durable:
             await self._check_no_journal(claim)
-        backend = StoreBackend(
-            services=self.services,
-            attempt=attempt,
-            definition=definition,
-            loop=self._loop,
-            save_update=self.save_update,
-            journal_writer=self.journal_writer,
-        )
+        backend = StoreBackend(self, attempt, definition)
         if claim.failures or definition.deadline is not None:
             await self._load_time_limits(attempt, definition)
         if claim.has_stream:
@@ -176,22 +169,19 @@ async def _encode_log(
         return None
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class StoreBackend:
     """The backend for an attempt's fenced writes: progress, checkpoints, and its stream."""
 
-    services: Services
+    shared: ContextBuilder
     attempt: RunningAttempt
     definition: Definition
-    loop: asyncio.AbstractEventLoop
-    save_update: Callable[[ProgressUpdate], Awaitable[bool]]
-    journal_writer: JournalWriter
     stream: StreamWriter | None = None
     has_updated_run: bool = False
 
     def open_stream(self) -> StreamWriter:
         if self.stream is None:
-            self.stream = StreamWriter(self.attempt, self.services.store, self.journal_writer.streams.put)
+            self.stream = StreamWriter(self.attempt, self.shared.services.store, self.shared.journal_writer.streams.put)
         return self.stream
 
     async def write_stream(self, source: Source, text: str) -> None:
@@ -211,10 +201,10 @@ class StoreBackend:
         while (outage := await self._try_save(update)) is not None:
             if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
                 raise outage
-            await self.services.clock.sleep(RETRY_DELAY)
+            await self.shared.services.clock.sleep(RETRY_DELAY)
         if claim.lost_attempts:
             is_new = is_new_checkpoint(text, claim.checkpoint)
-            await record_progress(self.services.store, self.attempt, "checkpoint", is_new=is_new)
+            await record_progress(self.shared.services.store, self.attempt, "checkpoint", is_new=is_new)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         if self.definition.chunk is not None:  # Completing the first run early would free the call's limits.
@@ -223,7 +213,7 @@ class StoreBackend:
                 "exception for each run."
             )
         try:
-            await complete_attempts(self.services.store, self.definition, [self.attempt], tx, [result])
+            await complete_attempts(self.shared.services.store, self.definition, [self.attempt], tx, [result])
         except TransactionRolledBack as error:
             if not self.has_updated_run:
                 raise
@@ -234,13 +224,13 @@ class StoreBackend:
             ) from error
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
-        return run_on_loop(self.loop, make)
+        return run_on_loop(self.shared.loop, make)
 
     async def _try_save(self, update: ProgressUpdate) -> StoreUnavailable | None:
         """Save an update. Return the error of an outage, which must not fail the attempt."""
         self.has_updated_run = True
         try:
-            is_owned = await self.save_update(update)
+            is_owned = await self.shared.save_update(update)
         except (LockTimeout, StorePermissionDenied):
             raise
         except StoreUnavailable as error:

@@ -27,12 +27,12 @@ def terminate_subprocesses() -> None:
     _send_signal(signal.SIGTERM, pids)
 
 
-def stop_subprocesses(seconds: float = TERMINATE_TIMEOUT) -> None:
-    """Terminate all subprocesses, and kill any that remain after `seconds`.
+def stop_subprocesses() -> None:
+    """Terminate all subprocesses, and kill any that remain after `TERMINATE_TIMEOUT`.
 
     This function blocks.
     """
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + TERMINATE_TIMEOUT
     while time.monotonic() < deadline and any(_find_descendants()):
         terminate_subprocesses()  # Repeat this, because a handler may start another subprocess.
         time.sleep(0.02)

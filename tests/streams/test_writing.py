@@ -283,7 +283,7 @@ async def test_values_are_stored_before_their_step_or_checkpoint(
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("method", ["append", "load", "poll"])
 async def test_lost_response(every_url: str, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    monkeypatch.setattr("actorjobs._worker.streams.writer.RETRY_SECONDS", 0)
+    monkeypatch.setattr("actorjobs._engine.executor.RETRY_DELAY", 0)
     original = getattr(StreamStore, method)
     faults = ["The connection was lost."]
 

@@ -15,8 +15,7 @@ import asyncio
 import contextvars
 import logging
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -122,26 +121,14 @@ class Child:
     async def serve(self) -> None:
         """Perform runs inside the application's context until shutdown."""
         self._pipe.attach()
-        try:
-            with self._telemetry():
-                await self._serve()
-        finally:
-            self._pipe.detach()
-            flush_sentry(FLUSH_SECONDS)
+        with ExitStack() as stack:
+            stack.callback(flush_sentry, FLUSH_SECONDS)
+            stack.callback(self._pipe.detach)
+            if self._service_name is not None:  # The CLI has configured the OpenTelemetry SDK in the worker.
+                from actorjobs.telemetry.setup import configure_child
 
-    @contextmanager
-    def _telemetry(self) -> Generator[None]:
-        """Configure the OpenTelemetry SDK if the CLI configured it in the worker."""
-        if self._service_name is None:
-            yield
-            return
-        from actorjobs.telemetry.setup import configure_child
-
-        telemetry = configure_child(self._service_name)
-        try:
-            yield
-        finally:
-            telemetry.close(FLUSH_SECONDS)
+                stack.callback(configure_child(self._service_name).close, FLUSH_SECONDS)
+            await self._serve()
 
     async def _serve(self) -> None:
         app_context = nullcontext() if self._factory is None else self._factory()

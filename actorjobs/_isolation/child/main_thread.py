@@ -13,6 +13,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from actorjobs._support.greenlets import resolve_future
+
 T = TypeVar("T")
 
 
@@ -34,16 +36,8 @@ class MainThread(Executor):
         """
         finished: Future[object] = Future()
         finished.add_done_callback(lambda _: self._calls.put(None))
-        threading.Thread(target=_call, args=(finished, background), name="event-loop", daemon=True).start()
+        threading.Thread(target=resolve_future, args=(finished, background), name="event-loop", daemon=True).start()
         while (call := self._calls.get()) is not None:
-            _call(*call)
+            resolve_future(*call)
             del call  # Do not keep the payload and the result alive while waiting.
         finished.result()
-
-
-def _call(future: Future[T], work: Callable[[], T]) -> None:
-    if future.set_running_or_notify_cancel():
-        try:
-            future.set_result(work())
-        except BaseException as error:
-            future.set_exception(error)

@@ -105,17 +105,12 @@ class Pipe:
     def _listen(self) -> None:
         try:
             while True:
-                self._await_message()
-                self._on_message(self.receive())
+                is_readable = platform.wait_readable(self.fileno(), POLL_INTERVAL)
+                self._check_descriptors()
+                if is_readable:
+                    self._on_message(self.receive())
         finally:
             platform.exit_with_descendants()
-
-    def _await_message(self) -> None:
-        while True:
-            is_readable = platform.wait_readable(self.fileno(), POLL_INTERVAL)
-            self._check_descriptors()
-            if is_readable:
-                return
 
     def _on_message(self, message: Message) -> None:
         if message["kind"] != "response":
@@ -231,35 +226,27 @@ class PipeDispatcher:
         return (await self._accept_many([envelope], tx=tx))[0]
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        if await is_caller_in_atomic_block():
-            raise _atomic_block_error()
-        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
-        results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
+        results = await asyncio.wrap_future(self._send(envelopes, tx, atomic=await is_caller_in_atomic_block()))
         return [Accepted(**result) for result in results]
 
     def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         return self._accept_many_sync([envelope], tx)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
-        if is_in_atomic_block():
-            raise _atomic_block_error()
-        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
         if self._requests.pipe.is_loop_thread:
             raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")
-        results = self._requests.send("accept", envelopes=encoded, trace=self._trace).result()
+        results = self._send(envelopes, tx, atomic=is_in_atomic_block()).result()
         return [Accepted(**result) for result in results]
 
-    @property
-    def _trace(self) -> Mapping[str, str] | None:
-        """The current trace context, which becomes the parent of the worker's span."""
-        return None if self._tracer is None else self._tracer.inject_context()
-
-
-def _atomic_block_error() -> InvalidOption:
-    return InvalidOption(
-        "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
-        "Dispatch in transaction.on_commit(), or remove isolation= from the job."
-    )
+    def _send(self, envelopes: Sequence[Envelope], tx: Transaction | None, *, atomic: bool) -> Future[Any]:
+        if atomic:
+            raise InvalidOption(
+                "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
+                "Dispatch in transaction.on_commit(), or remove isolation= from the job."
+            )
+        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
+        trace = None if self._tracer is None else self._tracer.inject_context()  # The parent of the worker's span.
+        return self._requests.send("accept", envelopes=encoded, trace=trace)
 
 
 def _encode_envelope(envelope: Envelope, tx: Transaction | None) -> dict[str, Any]:

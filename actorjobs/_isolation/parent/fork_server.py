@@ -101,17 +101,12 @@ async def _spawn_server() -> _Connection:
 def _open_channel() -> Generator[tuple[socket.socket, socket.socket, Lifeline]]:
     """Yield the worker's socket, the server's socket, and a lifeline for a new server."""
     worker_socket, server_socket = socket.socketpair()
-    lifeline = None
-    try:
+    with server_socket, ExitStack() as cleanup:
+        cleanup.callback(worker_socket.close)
         lifeline = Lifeline()
+        cleanup.callback(lifeline.kill)
         yield worker_socket, server_socket, lifeline
-    except BaseException:
-        worker_socket.close()
-        if lifeline is not None:
-            lifeline.kill()
-        raise
-    finally:
-        server_socket.close()
+        cleanup.pop_all()
 
 
 class ForkServer:

@@ -187,9 +187,8 @@ class ProcessPool:
             self._idle[child] = self._loop.call_later(IDLE_SECONDS, self._retire, child)
 
     def _retire(self, child: ChildProcess) -> None:
-        timer = self._idle.pop(child, None)
-        if timer is not None:
-            timer.cancel()
+        if child in self._idle:
+            self._idle.pop(child).cancel()
         child.shut_down()
         kill_timer = self._loop.call_later(SHUTDOWN_TIMEOUT, child.kill)
         child.exited.add_done_callback(lambda _task: kill_timer.cancel())
@@ -197,9 +196,8 @@ class ProcessPool:
     def _forget(self, child: ChildProcess) -> None:
         self._children.discard(child)
         self._orphans.discard(child)
-        timer = self._idle.pop(child, None)
-        if timer is not None:
-            timer.cancel()
+        if child in self._idle:
+            self._idle.pop(child).cancel()
 
     async def close(self) -> None:
         """Stop all children, and then the fork server.

@@ -409,8 +409,7 @@ class Job(Generic[P, R, C]):
         Returns:
             A handle that decodes the result as this job's result type.
         """
-        definition = get_class_definition(cls)
-        return RunHandle(run_id, job=definition.name, decode=definition.decode_result)
+        return Dispatchable[P, R](get_class_definition(cls)).handle(run_id)
 
     @classmethod
     def key(cls, key: str) -> RunKey:

@@ -14,6 +14,7 @@ from typing_extensions import TypeVar
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.options.spec import check_schedule_name
+from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.run import Envelope, new_id, new_traceparent
 from actorjobs._model.timing import Misfire, Overlap, Timing
 from actorjobs._support.clock import Duration
@@ -142,7 +143,7 @@ class Schedule:
             raise InvalidOption(
                 "A schedule sets the idempotency key and start time of its runs. Remove idempotency_key= and run_at=."
             )
-        if (self.envelope.unique or {}).get("on_conflict") == "replace":
+        if may_replace(self.envelope):
             raise InvalidOption("Unique(on_conflict='replace') cannot be used with a schedule. Use overlap= instead.")
 
     def __repr__(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -35,7 +34,7 @@ class ValidationCache:
     def add(self, envelope: Envelope) -> Envelope:
         """Remember a valid envelope, and return it."""
         key = id(envelope)
-        self._contents[key] = (ref(envelope, partial(self._remove, key)), _snapshot(envelope))
+        self._contents[key] = (ref(envelope, lambda _: self._contents.pop(key, None)), _snapshot(envelope))
         return envelope
 
     def __contains__(self, envelope: Envelope) -> bool:
@@ -47,9 +46,6 @@ class ValidationCache:
             return entry[1] == _snapshot(envelope)
         except TypeError:  # The envelope was mutated to hold a non-JSON value.
             return False
-
-    def _remove(self, key: int, _reference: Any) -> None:
-        self._contents.pop(key, None)
 
 
 def _snapshot(envelope: Envelope) -> bytes:

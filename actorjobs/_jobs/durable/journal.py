@@ -303,7 +303,12 @@ class Journal:
             if self.skipped is not None:
                 self._reject_skipped()
         except BaseException as error:
-            self._on_error(error)
+            if isinstance(sole_error(error), Snooze):
+                rejection = NotDurable(
+                    "Snooze outside of a step would resume the handler with the same recorded results forever. "
+                    'Raise it inside the step that polls, or use ctx.sleep("name", delay).'
+                )
+                gate.fail(rejection.with_traceback(error.__traceback__))
             if gate.fault is None and self._failure is None:
                 raise
         finally:
@@ -314,14 +319,6 @@ class Journal:
             raise gate.fault or self._failure  # type: ignore[misc]  # pyright: ignore[reportGeneralTypeIssues]
         if gate.has_interrupted:
             gate.stop()
-
-    def _on_error(self, error: BaseException) -> None:
-        if isinstance(sole_error(error), Snooze):
-            rejection = NotDurable(
-                "Snooze outside of a step would resume the handler with the same recorded results forever. "
-                'Raise it inside the step that polls, or use ctx.sleep("name", delay).'
-            )
-            self.gate.fail(rejection.with_traceback(error.__traceback__))
 
     def conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
         """Return the result of the attempt. See `Supervisor`."""

@@ -51,15 +51,11 @@ def _on_checkout(_driver_connection: object, record: Any, connection: object) ->
 def _track(connection: object) -> None:
     connections: list[Any] | None = getattr(effect_scope.get(), "connections", None)
     if connections is not None:
-        connections[:] = [*filter(_is_checked_out, connections), connection]
-
-
-def _is_checked_out(connection: Any) -> bool:
-    return bool(connection.is_valid)
+        connections[:] = [*(other for other in connections if other.is_valid), connection]
 
 
 def has_open_transaction(connections: list[Any], *, in_thread: bool) -> bool:
     """Return `True` if a connection is checked out or this thread is in a transaction."""
-    if connections and any(map(_is_checked_out, connections)):
+    if connections and any(connection.is_valid for connection in connections):
         return True
     return in_thread and is_in_atomic_block()

@@ -13,7 +13,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final, Literal, TypeAlias, cast
 
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_integer, set_fields
+from actorjobs._support.validation import check_choice, check_integer, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 By: TypeAlias = str | tuple[str, ...] | Callable[[Any], object]
@@ -281,9 +281,7 @@ class Ordered(Limit):
         Raises:
             InvalidOption: An argument is invalid.
         """
-        if on_dead_letter not in ("continue", "hold"):
-            raise InvalidOption(f"on_dead_letter must be 'continue' or 'hold', got {describe(on_dead_letter)}.")
-        set_fields(self, on_dead_letter=on_dead_letter)
+        set_fields(self, on_dead_letter=check_choice(on_dead_letter, "on_dead_letter", Literal["continue", "hold"]))
         self._set_key(key, by)
 
 

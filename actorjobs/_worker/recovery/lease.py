@@ -44,7 +44,8 @@ class Lease:
         self._on_revoked = on_revoked
         self._mutex = threading.Lock()
         self._lock_file: LockFile | None = None
-        self._owner: str | None = None
+        self.owner: str | None = None
+        """The ID under which runs are claimed, or `None` if there is no lease."""
         self._rank = 0
         self._sent_at = self._fresh_since = self._active_at = self._now()
         self._due_at = self._resumed_at = -math.inf
@@ -52,14 +53,9 @@ class Lease:
         self._log = ErrorLog(logger, failed="Failed to renew the lease", recovered="Lease renewal has recovered")
 
     @property
-    def owner(self) -> str | None:
-        """The ID under which runs are claimed, or `None` if there is no lease."""
-        return self._owner
-
-    @property
     def claiming_owner(self) -> str | None:
         """The ID to claim runs under, or `None` if the lease is too old to claim."""
-        return self._owner if phase(self.age, self.timing) is Phase.CLAIMING else None
+        return self.owner if phase(self.age, self.timing) is Phase.CLAIMING else None
 
     @property
     def age(self) -> float:
@@ -114,7 +110,7 @@ class Lease:
             raise
         self._extend(sent_at)
         with self._mutex:
-            self._lock_file, self._owner = lock_file, worker.id
+            self._lock_file, self.owner = lock_file, worker.id
         return worker.id
 
     async def renew(self, store: Store, *, send: Send = _send_directly, loop_lag: float = 0.0) -> None:
@@ -126,7 +122,7 @@ class Lease:
             return await target.workers.heartbeat(owner, loop_lag=loop_lag, is_draining=self.is_draining)
 
         try:
-            owner = self._owner or await self.acquire(store)
+            owner = self.owner or await self.acquire(store)
             rank = await send(store, write)
         except Exception as error:
             self._due_at = sent_at + self.timing.retry_delay
@@ -145,7 +141,7 @@ class Lease:
         """Keep a lease that has no observers, as when a SQLite file is locked but readable."""
         read_at = self._now()
         with suppress(ActorJobsError):
-            if [worker.id for worker in await store.workers.list() if not worker.is_dead] == [self._owner]:
+            if [worker.id for worker in await store.workers.list() if not worker.is_dead] == [self.owner]:
                 self._extend(read_at)
 
     def _extend(self, sent_at: float) -> None:
@@ -182,15 +178,15 @@ class Lease:
 
     async def release(self, store: Store, *, send: Send = _send_directly) -> None:
         """End the lease. Other workers may rescue any runs still claimed under it."""
-        owner = self._owner
+        owner = self.owner
         if owner is not None and self._end(owner):
             with suppress(Exception):  # The lease then expires instead.
                 await send(store, lambda target: target.workers.unregister(owner))
 
     def _end(self, owner: str) -> bool:
         with self._mutex:
-            if owner != self._owner or self._lock_file is None:
+            if owner != self.owner or self._lock_file is None:
                 return False
             self._lock_file.release()
-            self._lock_file = self._owner = None
+            self._lock_file = self.owner = None
             return True

@@ -13,7 +13,6 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store.store import Store
-from actorjobs._store.streams import StreamPage
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs.errors import StoreUnavailable
 
@@ -34,9 +33,7 @@ class StreamReader:
         get_run: Callable[[str], Awaitable[Run]],
         check_dependencies: Callable[[Run], Awaitable[None]],
     ) -> None:
-        self._poll: Callable[[tuple[str, int]], Awaitable[StreamPage]] = group_calls(
-            store, "stream polls", store.streams.poll
-        )
+        self._poll = group_calls(store, "stream polls", store.streams.poll)
         self._results = results
         self._get_run = get_run
         self._check_dependencies = check_dependencies

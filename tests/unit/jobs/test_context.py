@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from actorjobs import DurableContext
 from actorjobs._jobs.chunks import Payloads
-from actorjobs._jobs.context import JobContext, current_context, running_context
+from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.dispatch.batch import Batch
@@ -92,7 +92,7 @@ class FakeDispatcher:
         raise AssertionError("a handler dispatches on the loop")
 
 
-def make_context(backend: Any = None, **fields: Any) -> JobContext[str]:
+def make_context(backend: Any = None, checkpoint: str | None = None, **fields: Any) -> JobContext[str]:
     values: dict[str, Any] = {
         "run_id": "r1",
         "job": "note:keep",
@@ -104,8 +104,7 @@ def make_context(backend: Any = None, **fields: Any) -> JobContext[str]:
         "traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01",
         "deadline": datetime(2030, 1, 1, tzinfo=UTC),
         "app": "the app",
-        "_idempotency_key": "run-1",
-        "_backend": backend,
+        "_internals": ContextInternals(backend, "run-1", checkpoint=checkpoint),
     }
     return JobContext(**(values | fields))
 
@@ -180,7 +179,7 @@ async def test_progress_message_must_be_a_string(message: Any) -> None:
 
 async def test_a_checkpoint_becomes_the_state() -> None:
     backend = FakeBackend()
-    ctx = make_context(backend, _checkpoint='{"page": 3}')
+    ctx = make_context(backend, checkpoint='{"page": 3}')
     assert ctx.state == {"page": 3}
     await ctx.checkpoint(page=4, seen=(1, 2), at=datetime(2030, 1, 1, tzinfo=UTC).isoformat())
     assert ctx.state == {"page": 4, "seen": [1, 2], "at": "2030-01-01T00:00:00+00:00"}
