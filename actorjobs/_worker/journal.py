@@ -19,10 +19,12 @@ from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import STAY_SECONDS
 from actorjobs._jobs.durable.journal import Journal
+from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
+from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._store.store import Store
@@ -44,13 +46,17 @@ class JournalWriter:
         journal = store.journal
         self.saves = self._new_persistent_group("steps", journal.save)
         self.waits = self._new_persistent_group("waits", journal.wait)
-        self.loads = self._new_persistent_group("journal loads", journal.load)
+        self.loads: GroupCommit[Fence, Snapshot] = self._new_persistent_group("journal loads", journal.load)
         self.reloads = self._new_persistent_group("step reloads", journal.reload)
-        self.roles = self._new_persistent_group("step roles", journal.set_roles)
+        self.roles: GroupCommit[tuple[Fence, Mapping[str, str | None]], bool] = self._new_persistent_group(
+            "step roles", journal.set_roles
+        )
         self.lookups = self._new_persistent_group("journal lookups", journal.exist)
         self.polls = writer.new_group("wait polls", journal.poll)
-        self.messages = writer.new_group("messages", self._send, LOCKED_SECONDS)
-        self.streams = self._new_persistent_group("streams", store.streams.append, LOCKED_SECONDS)
+        self.messages: GroupCommit[Message, Delivery] = writer.new_group("messages", self._send, LOCKED_SECONDS)
+        self.streams: GroupCommit[tuple[Fence, Sequence[Segment]], bool] = self._new_persistent_group(
+            "streams", store.streams.append, LOCKED_SECONDS
+        )
         self.journals: WeakValueDictionary[str, Journal] = WeakValueDictionary()
         """The journals of the attempts in this process, by run ID."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import zip_longest
-from typing import Any
+from typing import Any, cast
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
@@ -53,7 +53,7 @@ class ChildProcessRunner:
         if not self._middleware:
             return await perform()
 
-        original: CallResult | None = None
+        original = cast("CallResult | None", None)
 
         async def call() -> Any:
             nonlocal original
