@@ -110,6 +110,17 @@ async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple
 
 
 @pytest.mark.long
+async def test_sign_in_form_is_centered_on_a_phone(browser: Browser, shop: Shop) -> None:
+    del shop.browser.headers["authorization"]
+    async with await browser.new_page(viewport={"width": 390, "height": 844}) as page:
+        await page.set_content(await shop.text("/", 401))
+        await page.add_style_tag(content=await shop.text("/static/app.css"))
+        box = await page.get_by_role("button", name="Sign in").bounding_box()
+    assert box is not None
+    assert box["x"] + box["width"] / 2 == pytest.approx(390 / 2, abs=1)
+
+
+@pytest.mark.long
 async def test_queue_is_paused_and_resumed(page: Page, site: tuple[Shop, str]) -> None:
     await page.get_by_role("button", name="Pause orders").click()
     dialog = page.get_by_role("dialog", name="Pause orders?")
