@@ -191,9 +191,8 @@ class Retention(Repository):
             oldest: Sequence[Any] = ()
             async for window in self._find_windows(cohort, now):
                 query = self._select_runs(runs.c.finished_at, *window, *_is_deletable())
-                if oldest := await self._context.read_all(
-                    query.where(~_has_just_released(runs.c.parent, now)).limit(1)
-                ):
+                query = query.where(~_has_just_released(runs.c.parent, now))
+                if oldest := await self._context.read_all(query.limit(1)):
                     break
             if cohort.is_default and cohort.state in _BATCH_STATES:
                 is_kept = or_(is_batch_needed(), has_needed_member(), _has_just_released(batches.c.filler_id, now))

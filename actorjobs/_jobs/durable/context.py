@@ -299,11 +299,8 @@ class DurableContext(JobContext[C]):
         The replay of a run that has compensated gets a new key.
         """
         current = self._running_step
-        return (
-            self._internals.idempotency_key
-            if current is None
-            else f"{self._internals.idempotency_key}/{current.step.name}"
-        )
+        key = self._internals.idempotency_key
+        return key if current is None else f"{key}/{current.step.name}"
 
     @property
     def step_failures(self) -> int:

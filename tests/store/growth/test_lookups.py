@@ -8,7 +8,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._admin import runs as admin
-from actorjobs._model.run import shorten_id
+from actorjobs._model.run import RunFilter, shorten_id
 from actorjobs._store.search import pagination
 from actorjobs._store.store import Store
 from actorjobs.admin import BulkResult
@@ -24,7 +24,7 @@ def _one_small_window(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def first_page(store: Store, **criteria: Any) -> list[str]:
-    return sorted(run.id for run in await store.runs.list(aj.RunFilter(**criteria), limit=20, cursor=None))
+    return sorted(run.id for run in await store.runs.list(RunFilter(**criteria), limit=20, cursor=None))
 
 
 @pytest.mark.parametrize("state", [aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.QUEUED])
@@ -35,7 +35,7 @@ async def test_small_tenants_are_found_at_once(store: Store, state: aj.RunState)
     for states in (None, (state,), (state, aj.RunState.CANCELED)):
         assert await first_page(store, tenant=acme, state=states) == sorted(first)
         assert await first_page(store, tenant=(acme, globex), state=states) == sorted(first + second)
-    assert (await store.runs.count_by_state(aj.RunFilter(tenant=acme)))[state] == 2
+    assert (await store.runs.count_by_state(RunFilter(tenant=acme)))[state] == 2
 
 
 @pytest.mark.parametrize("state", [aj.RunState.DEAD_LETTERED, aj.RunState.QUEUED])

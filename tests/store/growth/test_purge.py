@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._model.run import RunState
+from actorjobs._model.run import RunFilter, RunState
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.retention import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Retention
@@ -101,7 +101,7 @@ async def test_needed_runs_hide_no_newer_ones(store: Store, clock: VirtualClock)
 async def test_run_that_becomes_needed_outlives_its_half_deleted_batch(store: Store) -> None:
     await add_batches(store, 1, members=6)
     await store.retention.purge(KEEP_NOTHING, 2)
-    [run] = await store.runs.list(aj.RunFilter(), limit=1, cursor=None)
+    [run] = await store.runs.list(RunFilter(), limit=1, cursor=None)
     await keep_for_dependent(store, [run.id])
     await purge(store, KEEP_NOTHING)
     assert (await store.runs.get(run.id)).batch is None

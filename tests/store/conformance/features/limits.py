@@ -16,7 +16,7 @@ from actorjobs._jobs.options.limits import Rule
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.run import Envelope, Outcome
+from actorjobs._model.run import Envelope, Outcome, RunFilter
 from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     JOB,
@@ -160,7 +160,7 @@ class Limiting(StoreFixtures):
         [probe] = await claim_runs(store)
         await settle(store, ending(probe))
         assert len(await claim_runs(store)) == 14
-        runs = await store.runs.list(aj.RunFilter(), limit=100, cursor=None)
+        runs = await store.runs.list(RunFilter(), limit=100, cursor=None)
         assert max(run.attempt for run in runs) == 1
 
     async def test_only_the_probe_closes_or_reopens_breaker(self, store: Store, travel: Travel) -> None:
