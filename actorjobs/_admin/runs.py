@@ -478,10 +478,13 @@ class Runs:
             PayloadInvalid: `payload` is not valid for the job.
             PolicyDenied: The policy denies the `replay` action.
         """
-        new_id = await self._replay_run(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
-        return self.handle(new_id, (await self._store.runs.get(new_id)).job)
+        return await self._replay(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
 
-    async def _replay_run(
+    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+        """Replay a run for its handle, and return the ID of the new run."""
+        return (await self._replay(run_id, delay=delay, reason=reason)).id
+
+    async def _replay(
         self,
         run_id: str,
         *,
@@ -490,13 +493,13 @@ class Runs:
         payload: Any = None,
         from_step: str | None = None,
         only_if: RunState | None = None,
-    ) -> str:
-        """Replay a run like `replay`, without building a handle.
+    ) -> RunHandle[Any]:
+        """Replay a run like `replay`.
 
         With `only_if`, the run must be in that state and not have been replayed before.
 
         Returns:
-            The ID of the new run.
+            A handle for the new run.
         """
         require_step("Replaying a run")
         original = await self._store.runs.envelope(run_id)
@@ -526,7 +529,7 @@ class Runs:
         new_id = (await self._pipeline.accept(envelope, is_replay=True)).run_id
         target = f"run {run_id} of {original.job}, as run {new_id}" + ("" if payload is None else " with a new payload")
         await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=original.tenant)
-        return new_id
+        return self.handle(new_id, original.job)
 
     async def replay_many(
         self, *, delay: float | timedelta | None = None, reason: str | None = None, **options: Unpack[BulkOptions]
@@ -563,7 +566,7 @@ class Runs:
             # Another caller may be replaying or retrying the same runs concurrently.
             only_if = None if plan.where.replayed else run.state
             try:
-                await self._replay_run(run.id, delay=delay, reason=reason, only_if=only_if)
+                await self._replay(run.id, delay=delay, reason=reason, only_if=only_if)
             except StoreUnavailable:
                 raise
             except ReplayRefused as refusal:
