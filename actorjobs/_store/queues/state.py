@@ -214,7 +214,7 @@ class QueueStore(Repository):
         in_namespace = runs.c.namespace == self._context.namespace
         is_due = runs.c.available_at <= now  # The index of waiting runs has their due times but not their states.
         stats = func.count(case((is_due, 1))), func.min(case((is_due, runs.c.available_at)))
-        queries: list[Select[Any]] = [
+        queries = [
             select(literal_column(str(index), Integer), runs.c.queue, func.count(), *stats)
             .where(in_namespace, as_indexed(condition))
             .group_by(runs.c.queue)

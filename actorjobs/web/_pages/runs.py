@@ -222,7 +222,7 @@ async def show_run(ctx: RequestContext) -> Response:
     run_time = sum(
         ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
     )
-    stream = await ctx.data.stream(run) if can_read else []
+    stream = await ctx.data.stream(run) if can_read else ()
     recovery = await ctx.data.recovery(run, has_journal=bool(steps))
     is_possible = {"retry": recovery.can_retry, "replay": recovery.can_replay}
     labels = await ctx.data.job_labels()
