@@ -500,6 +500,9 @@ async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     waiting = await order.dispatch(Order(id=1))
     assert "job=shop:order was paused by an operator: the bank is closed" in await shop.text(f"/runs/{waiting.id}")
     await shop.post("/limits/set", 422, key="job=shop:order", concurrency="many")
+    await shop.post("/limits/set", 422, key="job=shop:order", rate="1", per="often")
+    await shop.post("/limits/set", key="job=shop:order", rate="1", per="0.5")
+    assert [usage.rule.rate for usage in await shop.runtime.limits.list()] == [(1, 0.5)]
     await shop.post("/limits/set", key="job=shop:order")
     assert (await waiting.result(60)).total == 1
 
