@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from inspect import Parameter
 from typing import Annotated, Any, NotRequired, Required, cast, get_args, get_origin
+from uuid import UUID
 
 from pydantic import BaseModel, GetCoreSchemaHandler, PydanticUserError, RootModel, TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -143,6 +144,18 @@ class ModelPayload:
         }
         annotations = {name: info.rebuild_annotation() for name, info in fields.items()}
         return PartialPayloads(annotations, defaults, self.codec.limit)
+
+    @cached_property
+    def random_fields(self) -> Sequence[str]:
+        """The fields whose default is an identifier that differs on every call, such as a UUID."""
+        samples = {
+            name: [info.get_default(call_default_factory=True) for _ in range(2)]
+            for name, info in self.models[0].model_fields.items()
+            if info.default_factory and not info.default_factory_takes_validated_data
+        }
+        return [
+            name for name, (one, other) in samples.items() if isinstance(one, UUID | str | bytes | int) and one != other
+        ]
 
     @cached_property
     def optional_fields(self) -> Mapping[str, str]:

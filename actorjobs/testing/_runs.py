@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Any
 
 from actorjobs._codec import decode, encode
+from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
@@ -154,8 +155,15 @@ class MemoryRuns:
                     undo.callback(self.discard, envelope.id)
                 resolved[envelope.id] = accepted.run_id
                 results.append(accepted)
+            if len(envelopes) > 1:
+                successor_ids = {other.run.replayed_as for other in self._runs.values() if other.run.replayed_as}
+                for _, error in find_foreign_links(envelopes, results, successor_ids, self._read_key):
+                    raise error
             undo.pop_all()
         return results
+
+    def _read_key(self, run_id: str) -> str | None:
+        return self[run_id].run.idempotency_key
 
     def _add(self, new: MemoryRun) -> Accepted:
         envelope = new.envelope

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from functools import partial
 from typing import Any
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, RootModel
+from pydantic import BaseModel, Field, RootModel
 
 import actorjobs as aj
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
+from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 
@@ -181,3 +186,48 @@ async def test_the_events_of_a_failed_chain_end_with_its_error(make_runtime: Mak
         assert (await anext(events)).event == "accepted"
         with pytest.raises(aj.RunFailed, match=r"ValueError: cat\.png"):
             await anext(events)
+
+
+@pytest.mark.parametrize("unique", [None, aj.Unique()])
+async def test_chain_never_continues_in_another_chain_with_the_same_key(
+    make_runtime: MakeRuntime, unique: aj.Unique | None
+) -> None:
+    def build(first: Any) -> aj.types.Chain[Any]:
+        return aj.chain(first.options(idempotency_key="order-7").step("a"), publish.options(unique=unique).step())
+
+    for dispatcher in (make_runtime(*JOBS).client(), nullcontext()):
+        async with dispatcher as runtime:
+            with nullcontext() if runtime else RecordingDispatcher():
+                handle = await build(fetch).dispatch()
+                with pytest.raises(aj.IdempotencyConflict, match="another chain") as raised:
+                    await build(fail).dispatch()
+                assert raised.value.run_id == (await build(fetch).dispatch()).id == handle.id
+                assert not (await fail.options(idempotency_key="order-7").dispatch("a")).existing
+
+
+async def test_keys_of_a_chain_expire_together(sqlite_url: str) -> None:
+    async with JobHarness(add_one, store=sqlite_url) as harness:
+        for n in (1, 5):
+            first = add_one.options(idempotency_key="k", key_expires_in=60).step(n)
+            handle = await aj.chain(first, add_one.step()).dispatch()
+            await harness.advance(61)
+            assert await handle.result() == n + 2
+
+
+class Payment(BaseModel):
+    cents: int
+    reference: UUID = Field(default_factory=uuid4)
+    created_at: datetime = Field(default_factory=partial(datetime.now, UTC))
+    notes: list[str] = Field(default_factory=list[str])
+
+
+@aj.job("test:pay")
+async def pay(payment: Payment) -> Payment:
+    return payment
+
+
+def test_link_cannot_leave_a_random_default_to_each_attempt() -> None:
+    for links in ([pay.step(cents=1)], [add_one.step(1), pay.step()]):
+        with pytest.raises(aj.InvalidOption, match="'reference'"):
+            aj.chain(*links)
+    aj.chain(add_one.step(1), pay.step(reference=uuid4()), pay.step())

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, Generic, TypeVar
 
@@ -14,9 +14,10 @@ from actorjobs._codec.lookalikes import field_types, find_misreading
 from actorjobs._jobs.dispatch.request import ChainLink, RunHandle
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
-from actorjobs._model.run import Accepted, After, new_id
+from actorjobs._jobs.payloads import ModelPayload
+from actorjobs._model.run import Accepted, After, Envelope, new_id
 from actorjobs._model.transaction import Transaction
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import IdempotencyConflict, InvalidOption
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -34,18 +35,20 @@ class Chain(Generic[R_co]):
         self._last = links[-1]
         if first._input_fields is not None:  # The first link has no input, so its payload must be complete.
             first._signature.payload.codec.decode(encode(first._request.envelope.payload))
+        _check_defaults(first, None)
         self._envelopes = [first._request.envelope]
         ids = {self._envelopes[0].id}
         for previous, link in pairwise(links):
             _check_input(previous, link)
+            _check_defaults(link, previous)
             envelope = link._request.envelope
             if envelope.delay is not None or envelope.run_at is not None:
                 raise InvalidOption("A chain link starts when the previous link succeeds. Remove delay= and run_at=.")
             after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=link._input_fields))
-            key = self._envelopes[0].idempotency_key
-            if key is not None and envelope.idempotency_key is None:
-                # Derive a key from the first link's key, so that the whole chain is idempotent.
-                envelope = envelope.model_copy(update={"idempotency_key": f"{key}/{len(self._envelopes) + 1}"[-255:]})
+            head = self._envelopes[0]
+            if head.idempotency_key is not None and envelope.idempotency_key is None:
+                key = _derive_key(head, len(self._envelopes) + 1)
+                envelope = envelope.model_copy(update={"idempotency_key": key, "key_expires_in": head.key_expires_in})
             run_id = new_id() if envelope.id in ids else envelope.id  # A repeated link becomes a separate run.
             ids.add(run_id)
             self._envelopes.append(envelope.model_copy(update={"id": run_id, "after": after}))
@@ -65,6 +68,7 @@ class Chain(Generic[R_co]):
 
         Raises:
             InvalidOption: `tx` is not a transaction on the store's database.
+            IdempotencyConflict: The idempotency key was used for a different chain.
             NoRuntime: No runtime is open.
             PolicyDenied: The policy rejected a run.
             StoreUnavailable: The database is unavailable.
@@ -92,6 +96,58 @@ class Chain(Generic[R_co]):
 
     def _build_handle(self, accepted: Sequence[Accepted], dispatcher: Dispatcher) -> RunHandle[R_co]:
         return self._last._request.build_handle(accepted[-1], dispatcher)
+
+
+def _derive_key(head: Envelope, position: int) -> str:
+    """Return a later link's key, which makes the whole chain idempotent.
+
+    It cannot include the first job's name, because a deploy may rename the job.
+    """
+    return f"{head.idempotency_key}/{position}"[-255:]
+
+
+def find_foreign_links(
+    envelopes: Sequence[Envelope],
+    results: Sequence[Accepted | Exception],
+    successor_ids: Container[str],
+    read_key: Callable[[str], str | None],
+) -> Iterator[tuple[int, IdempotencyConflict]]:
+    """Yield the index and error of each link whose derived key belongs to another chain.
+
+    An existing run cannot be waiting for a new run, unless that run is the successor of a
+    failed run. `read_key` returns the idempotency key of an existing run.
+    """
+    new_ids = {result.run_id for result in results if isinstance(result, Accepted) and not result.existing}
+    head = 0
+    for index, (previous, link) in enumerate(pairwise(envelopes), start=1):
+        result = results[index]
+        if not link.after or link.after[-1].id != previous.id:
+            head = index
+        elif isinstance(result, Accepted) and result.run_id != link.id and previous.id in new_ids:
+            key = _derive_key(envelopes[head], index - head + 1)
+            is_foreign = link.idempotency_key == key and previous.id not in successor_ids
+            if is_foreign and (link.unique is None or read_key(result.run_id) == key):
+                message = (
+                    f"The idempotency key is already used by another chain, which includes run {result.run_id} "
+                    f"of {link.job}. Use a new key for new work."
+                )
+                yield index, IdempotencyConflict(message, run_id=result.run_id)
+
+
+def _check_defaults(link: ChainLink[Any], previous: ChainLink[Any] | None) -> None:
+    """Reject a link whose payload would get another random default in each attempt."""
+    payload = link._signature.payload
+    if not isinstance(payload, ModelPayload) or not link._input_fields:
+        return
+    result = None if previous is None else previous._signature.result.annotation
+    for name in payload.random_fields:
+        is_whole_result = name == link._input_fields[0] and result == payload.partial.annotations[name]
+        is_passed_on = is_whole_result or field_types(result, name)
+        if name in link._input_fields and not is_passed_on:
+            raise InvalidOption(
+                f"The field {name!r} of {link._signature.name} has a random default, which would differ in each "
+                "attempt. Pass a value to step(), or return a model with that field from the previous job."
+            )
 
 
 def _check_input(previous: ChainLink[Any], link: ChainLink[Any]) -> None:
@@ -139,8 +195,8 @@ def chain(*links: *tuple[*tuple[ChainLink[Any], ...], ChainLink[R]]) -> Chain[R]
 
     Raises:
         InvalidOption: There are no links, a link sets `tx`, a link after the first sets
-            `delay` or `run_at`, or a link would decode the previous result as another
-            class.
+            `delay` or `run_at`, a link would decode the previous result as another
+            class, or nothing supplies a field that has a random default.
         PayloadInvalid: The first link's payload is incomplete.
 
     Example:

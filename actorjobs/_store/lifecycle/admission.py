@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 from sqlalchemy import Connection, select, update
 
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
+from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
@@ -143,6 +144,14 @@ class _Result:
         )
         record_events(self.connection, *events)
 
+    def reject_foreign_links(self, envelopes: Sequence[Envelope]) -> None:
+        def read_key(run_id: str) -> str | None:
+            return self.connection.scalar(select(runs.c.idempotency_key).where(runs.c.id == run_id))
+
+        successor_ids = {run_id for _, run_id in self.successors}
+        for index, error in find_foreign_links(envelopes, self.results, successor_ids, read_key):
+            self.results[index] = error
+
     def restore_keys(self, indexes: Iterable[int]) -> None:
         holders = [self.released.pop(index).holder for index in indexes if index in self.released]
         update_runs(self.connection, {row["id"]: {name: row[name] for name in _KEY_COLUMNS} for row in holders})
@@ -201,6 +210,7 @@ class Admission:
         result.results = [row if isinstance(row, Exception) else results.get(i, gone) for i, row in enumerate(rows)]
         if has_references:
             result.dependents = [(envelopes[index], outcome) for index, outcome in results.items()]
+            result.reject_foreign_links(envelopes)
         return result
 
     def _follow_releases(self, connection: Connection, valid: dict[int, NewRun], result: _Result) -> Outcomes:
