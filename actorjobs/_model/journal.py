@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 import orjson
 
-from actorjobs._model.run import ErrorInfo
+from actorjobs._model.lifecycle import RESULT_REJECTED
+from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
@@ -455,3 +456,17 @@ def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
         advice = f"Step {entry.name!r} responded to an error, and may have undone earlier steps. {retry}"
         return Recovery(f"{advice} {_NEW_KEY_ADVICE} {FORCE_ADVICE}", can_replay=False)
     return Recovery()
+
+
+def with_outcome(entry: Entry, run: Mapping[Any, Any], cause: str | None) -> Entry:
+    """Complete a wait with the `id`, `state`, `reason`, and encoded `result` of a finished run."""
+    entry = entry._replace(other_run=run["id"] if is_run_id(run["id"]) else NIL_ID)
+    if run["state"] != RunState.SUCCEEDED:
+        message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {cause}" if cause else ".")
+        error = {"name": "RunFailed", "message": message}
+    elif run["reason"] == RESULT_REJECTED:
+        message = f"Run {run['id']} succeeded, but its result could not be stored. See its error."
+        error = {"name": "ResultInvalid", "message": message}
+    else:
+        return entry._replace(state=StepState.DONE.value, result=run["result"] or "null")
+    return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": run["state"]}).decode())

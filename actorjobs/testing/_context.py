@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from itertools import islice
 from typing import Any, TypedDict, TypeVar, overload
 
@@ -25,8 +24,8 @@ from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
-from actorjobs._runtime.inline.journal import MemoryJournal
-from actorjobs._runtime.inline.perform import LocalBackend, find_outcome
+from actorjobs._runtime.inline.perform import LocalBackend
+from actorjobs.testing._journal import StrictJournal
 from actorjobs.testing._recording import RecordingDispatcher
 
 AppT = TypeVar("AppT")
@@ -116,8 +115,8 @@ class FakeContext(DurableContext[C]):
         )
         self._recorder = RecordingDispatcher()
         self._recorder._runs.add_running(run_id)
-        backend = MemoryJournal(partial(find_outcome, self._recorder), fields.get("messages", {}))
-        attach_journal(self, backend, JournalOptions(None, Retry(self.max_attempts)))
+        backend = StrictJournal(self._recorder._runs.find_finished, fields.get("messages", {}))
+        backend.bind(attach_journal(self, backend, JournalOptions(None, Retry(self.max_attempts))), backend.now())
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
 
     @property

@@ -15,7 +15,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import RunReader, dispatching_through, with_step_keys
-from actorjobs._jobs.envelope_validation import check_due_time, validate_envelope
+from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, validate_envelope
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -88,8 +88,10 @@ class BaseDispatcher(DispatchMixin):
 
     def _add(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         """Create the runs, and discard them if their transaction rolls back."""
+        jobs = {envelope.job: job for envelope in envelopes if (job := self._find_definition(envelope))}
         for envelope in envelopes:
-            self._check(envelope, self._find_definition(envelope))
+            self._check(envelope, jobs.get(envelope.job))
+        check_dependents(envelopes, jobs, datetime.now(UTC))
         new_ids: list[str] = []
         if tx is not None:
             watch_transaction(

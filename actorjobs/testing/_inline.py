@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from actorjobs._codec import decode, encode
 from actorjobs._codec.redaction import Redactor
+from actorjobs._compat.context_variables import SHARED_WITH_INLINE_HANDLERS
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify_with_traceback
 from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import inherited_fields
+from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import (
     Accepted,
@@ -25,13 +28,11 @@ from actorjobs._model.run import (
     progress_report,
 )
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.inline.journal import MemoryJournal
 from actorjobs._runtime.inline.perform import (
     LocalBackend,
     build_context,
     call_inline,
     encode_constructor_args,
-    find_outcome,
     get_retry,
 )
 from actorjobs._support.framework_hooks import find_open_transaction, share_test_transaction
@@ -43,6 +44,7 @@ from actorjobs.errors import (
     TransactionRolledBack,
 )
 from actorjobs.testing._dispatcher import BaseDispatcher, watch_transaction
+from actorjobs.testing._journal import StrictJournal
 from actorjobs.testing._runs import MemoryRun, NeedsHarness
 
 OnError = Callable[[BaseException, str], None]
@@ -81,8 +83,12 @@ class InlineDispatcher(BaseDispatcher):
         super().__init__(jobs)
         self._app = app
         self._on_error = on_error
-        self._errors: list[tuple[BaseException, str]] = []
+        self._variables = copy_context()
         self._rolled_back_jobs: list[str] = []
+
+    def __enter__(self) -> Self:
+        self._variables = copy_context()
+        return super().__enter__()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -115,15 +121,17 @@ class InlineDispatcher(BaseDispatcher):
     async def _perform_all(self, results: Sequence[Accepted]) -> Sequence[Accepted]:
         """Perform the runs and those that they unblock, then report their errors."""
         pending = [self._runs[result.run_id] for result in results if not result.existing]
-        while pending:
-            for stored in pending:
-                if stored.run.state is RunState.QUEUED:
-                    async with share_test_transaction():
-                        await self._perform(stored)
-            pending = self._runs.unblock()
+        errors: list[tuple[BaseException, str]] = []
+        for stored in pending:
+            if stored.run.state is RunState.QUEUED:
+                async with share_test_transaction():
+                    await self._perform(stored)
+                errors += stored.exceptions
+            pending += self._runs.unblock()
         # The error of a child run must not reach its parent's handler.
-        if not self._runs.is_running(inherited_fields().get("parent")):
-            errors, self._errors = self._errors, []
+        if self._runs.is_running(parent := inherited_fields().get("parent", "")):
+            self._runs[parent].exceptions += errors
+        else:
             for error, job in errors:
                 if self._on_error is None or isinstance(error, NeedsHarness):
                     raise error
@@ -133,12 +141,22 @@ class InlineDispatcher(BaseDispatcher):
     async def _perform(self, stored: MemoryRun) -> None:
         definition = self._find_definition(stored.envelope)
         assert definition is not None
+        if feature := self._runs.find_obstacle(stored):
+            stored.exceptions.append((NeedsHarness(feature), definition.name))
+            return
         stored.start()
         envelope = stored.envelope.model_copy(update={"payload": stored.run.payload})
         backend = _Backend(stored, definition)
-        journal = _Journal(partial(find_outcome, self))
+        journal = _Journal(self._runs.find_finished)
         ctx = build_context(definition, envelope, self._app, backend, journal)
-        returned = backend.conclude(await call_inline(definition, envelope, ctx, dispatcher=self))
+        if isinstance(ctx, DurableContext):
+            journal.bind(get_journal(ctx), stored.run.inserted_at)
+        variables = self._variables.copy()
+        for variable, value in copy_context().items():
+            if variable.name in SHARED_WITH_INLINE_HANDLERS:
+                variables.run(variable.set, value)
+        returned = await call_inline(definition, envelope, ctx, variables, dispatcher=self, waits_for_thread=True)
+        returned = backend.conclude(returned)
         stored.has_journal = bool(journal.entries)
         # A journal drops the traceback of an error that it handles itself.
         traceback = returned.__traceback__ if isinstance(returned, BaseException) else None
@@ -146,12 +164,12 @@ class InlineDispatcher(BaseDispatcher):
         _settle(stored, result)
         if isinstance(returned, AttemptResult):
             if returned.error is not None:
-                self._errors.append((ResultInvalid(returned.error.message), envelope.job))
+                stored.exceptions.append((ResultInvalid(returned.error.message), envelope.job))
         elif result.outcome in (Outcome.FAILED, Outcome.TIMED_OUT) and not isinstance(returned, RetryLater):
-            self._errors.append((returned.with_traceback(traceback), envelope.job))
+            stored.exceptions.append((returned.with_traceback(traceback), envelope.job))
 
 
-class _Journal(MemoryJournal):
+class _Journal(StrictJournal):
     def skip(self, seconds: float | None) -> bool:
         if seconds != 0:
             raise NeedsHarness("a durable handler that sleeps, waits, or delays the retry of a step")
@@ -213,7 +231,7 @@ def _settle(stored: MemoryRun, result: AttemptResult) -> None:
     decision = decide(AttemptCounters(max_attempts=run.max_attempts), result)
     error = result.error and replace(result.error, attempt=1, attempted_at=now)
     if decision.state in WAITING:
-        stored.update(available_at=now + timedelta(seconds=decision.delay))
+        stored.update(available_at=now + timedelta(seconds=decision.delay), expires_at=None)
     if result.suspension is not None and result.suspension.payload is not None:
         stored.update(payload=decode(result.suspension.payload), generation=2)
     stored.enter(

@@ -18,7 +18,7 @@ from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
-from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.lifecycle import REOPENABLE, RESULT_REJECTED, TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     Accepted,
@@ -65,16 +65,17 @@ class MemoryRun:
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]
-        self._due_at: datetime = row["available_at"]
         self.run = Run(
             **{name: getattr(envelope, name) for name in _SHARED_FIELDS},
             **{name: row[name] for name in ("inserted_at", "expires_at", "unique_digest")},
             namespace="test",
             state=RunState.SCHEDULED if envelope.after else RunState(row["state"]),
-            available_at=BLOCKED_UNTIL if envelope.after else self._due_at,
+            available_at=BLOCKED_UNTIL if envelope.after else row["available_at"],
             uniqueness_config=row["uniqueness_config"] and decode(row["uniqueness_config"]),
         )
         self.has_journal = False
+        self.exceptions: list[tuple[BaseException, str]] = []
+        """The exceptions of the run and its descendants, with their job names."""
         self.attempts: list[Attempt] = []
         self.stream: list[StreamEntry] = []
         self.history: list[HistoryEntry] = []
@@ -116,9 +117,8 @@ class MemoryRun:
         for after, run in zip(self.envelope.after, dependencies, strict=True):
             if after.input_fields is not None:
                 payload = merge_result(payload, after.input_fields, encode(run.result))
-        state = RunState.SCHEDULED if self._due_at > self.run.inserted_at else RunState.QUEUED
-        self.update(state=state, available_at=self._due_at, payload=decode(payload))
-        self.history[0] = replace(self.history[0], state=state)
+        self.update(state=RunState.QUEUED, available_at=datetime.now(UTC), payload=decode(payload))
+        self.history[0] = replace(self.history[0], state=RunState.QUEUED)
 
 
 class MemoryRuns:
@@ -128,13 +128,15 @@ class MemoryRuns:
         self._dispatch = dispatch
         self._runs: dict[str, MemoryRun] = {}
         self._blocked: dict[str, MemoryRun] = {}
+        self._canceled_with: dict[str, MemoryRun] = {}
+        """The dependency that each dependent was canceled with, by the dependent's ID."""
 
     def __getitem__(self, run_id: str) -> MemoryRun:
         if run_id not in self._runs:
             raise RunNotFound(f"Run {run_id} was not dispatched through this test double.")
         return self._runs[run_id]
 
-    def is_running(self, run_id: str | None) -> bool:
+    def is_running(self, run_id: str) -> bool:
         return run_id in self._runs and self[run_id].run.state is RunState.RUNNING
 
     def add_running(self, run_id: str) -> None:
@@ -159,6 +161,9 @@ class MemoryRuns:
                 successor_ids = {other.run.replayed_as for other in self._runs.values() if other.run.replayed_as}
                 for _, error in find_foreign_links(envelopes, results, successor_ids, self._read_key):
                     raise error
+            for run_id, dependency in self._canceled_with.items():
+                if dependency.run.replayed_as and not self[run_id].run.replayed_as:
+                    raise NeedsHarness("repeating a run whose dependents were canceled with it")
             undo.pop_all()
         return results
 
@@ -232,6 +237,7 @@ class MemoryRuns:
         """Undo a dispatch."""
         del self._runs[run_id]
         self._blocked.pop(run_id, None)
+        self._canceled_with.pop(run_id, None)
         for other in self._runs.values():
             if other.run.replayed_as == run_id:
                 other.update(replayed_as=None)
@@ -256,11 +262,25 @@ class MemoryRuns:
                 continue
             if canceled := next((run.id for run in dependencies if run.state is RunState.CANCELED), None):
                 dependent.enter(RunState.CANCELED, "canceled", reason=f"it waited for {canceled}, which was canceled")
+                self._canceled_with[dependent.run.id] = self[canceled]
             elif all(run.state is RunState.SUCCEEDED for run in dependencies):
                 dependent.unblock(dependencies)
                 unblocked.append(dependent)
         self._blocked = {run_id: other for run_id, other in self._blocked.items() if other.run.is_blocked}
         return unblocked
+
+    def find_obstacle(self, due: MemoryRun) -> str | None:
+        """Describe a due run that a runtime would end without performing it."""
+        if due.run.expires_at is not None and due.run.expires_at <= datetime.now(UTC):
+            return "a run that expires before it starts"
+        for after in due.envelope.after:
+            if after.input_fields is not None and self._follow(after.id).run.reason == RESULT_REJECTED:
+                return "continuing a chain after an invalid result"
+        return None
+
+    async def find_finished(self, run_id: str) -> Run | None:
+        run = self._follow(run_id).run
+        return run if run.state in TERMINAL else None
 
     def _find_current(self, run_id: str) -> Run:
         """Return the run that now does a run's work, which may be earlier in its chain."""
@@ -319,7 +339,8 @@ class MemoryRuns:
 
     async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         envelope = self[run_id].envelope
-        if self[run_id].run.state not in TERMINAL:
+        run = self[run_id].run
+        if run.state not in TERMINAL:
             raise NeedsHarness("replaying an unfinished run")
         changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
             "id": new_id(),
@@ -328,6 +349,8 @@ class MemoryRuns:
             "delay": delay,
             "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
         }
+        if run.available_at < BLOCKED_UNTIL:  # Otherwise, the replay inherits the dependencies.
+            changes |= {"after": (), "payload": run.payload, "run_at": run.available_at if delay is None else None}
         return (await self._dispatch(envelope.model_copy(update=changes))).run_id
 
 

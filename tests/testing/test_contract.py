@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
@@ -21,7 +23,9 @@ from actorjobs.testing import InlineDispatcher, RecordingDispatcher, fake_contex
 from actorjobs.testing.harness import JobHarness
 
 calls: list[str] = []
+awaited: dict[str, aj.RunHandle[Any]] = {}
 engines: list[AsyncEngine] = []
+origin = ContextVar("origin", default="unset")
 ERRORS: dict[str, Callable[[], BaseException]] = {
     "error": lambda: LookupError("wrong password hunter2hunter2"),
     "fail": lambda: aj.Fail("declined"),
@@ -44,6 +48,9 @@ async def work(order: Order, ctx: aj.JobContext) -> Order:
     match order.action:
         case "fail once" if calls.count(order.action) == 1:
             raise aj.Fail("declined")
+        case "context":
+            calls.append(f"{origin.get()} {aj.current_tenant()}")
+            origin.set("handler")
         case "report":
             await ctx.progress(0.5, "Halfway")
             await ctx.checkpoint(page=2)
@@ -75,6 +82,40 @@ async def durable(order: Order, ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", 3600)
     if order.action == "wait":
         await ctx.wait_for("approval", timeout=3600)
+
+
+@aj.job("contract:waiter")
+async def waiter(order: Order, ctx: aj.DurableContext) -> None:
+    try:
+        await ctx.wait_for(awaited[order.action])
+    except (aj.RunFailed, aj.errors.ResultInvalid) as error:
+        calls.append(re.sub("[0-9a-f-]{36}", "ID", f"{type(error).__name__}: {error}"))
+
+
+@aj.job("contract:overrun", timeout=0.01, retry=aj.Retry(attempts=1))
+def overrun(order: Order, ctx: aj.JobContext) -> None:
+    while ctx.cancel_reason is None:
+        time.sleep(0.005)
+    if order.action == "stop":
+        ctx.check_canceled()
+
+
+@aj.job("contract:slow-step", timeout=0.05)
+def slow_step(ctx: aj.DurableContext) -> None:
+    ctx.step_sync("slow", time.sleep, 0.06)
+    ctx.step_sync("next", calls.append, "next")
+
+
+@aj.job("contract:slow-run", deadline=0.05)
+def slow_run(ctx: aj.DurableContext) -> None:
+    ctx.step_sync("slow", time.sleep, 0.06)
+    ctx.step_sync("next", calls.append, "next")
+
+
+@aj.job("contract:long-sleep", deadline=600)
+def long_sleep(ctx: aj.DurableContext) -> None:
+    ctx.sleep_sync("pause", 3600)
+    ctx.step_sync("next", calls.append, "next")
 
 
 @dataclass
@@ -153,6 +194,45 @@ async def replay(subject: Subject) -> list[Any]:
     return [first, dependent, second, repeated, await subject.send(second.replay(delay=60))]
 
 
+def replaying_canceled(action: str, **options: Any) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        first = await subject.dispatch(action, **options)
+        await subject.send(first.cancel())
+        return [await subject.send(first.replay(delay=delay)) for delay in (None, 0)]
+
+    return scenario
+
+
+async def replayed_link(subject: Subject) -> list[Any]:
+    [last] = await chaining("succeed")(subject)
+    return [await subject.send(last.replay(delay=delay)) for delay in (None, 60)]
+
+
+async def context_variables(subject: Subject) -> list[Any]:
+    token = origin.set("caller")
+    with aj.tenant("acme"):
+        handles = [await subject.dispatch("context") for _ in range(2)]
+    origin.reset(token)
+    return handles
+
+
+async def awaited_runs(subject: Subject) -> list[Any]:
+    for action in ("fail", "cancel", "invalid result", "fail once", "snooze"):
+        awaited[action] = await subject.dispatch(action)
+    await subject.send(awaited["fail once"].replay())
+    await subject.send(awaited["snooze"].cancel("no need"))
+    for action in awaited:
+        await subject.dispatch(action, waiter)
+    return []
+
+
+async def chain_beyond_deadline(subject: Subject) -> list[Any]:
+    async def dispatch() -> Any:
+        return await aj.chain(work.options(delay=3600).step(Order()), long_sleep.step()).dispatch()
+
+    return [await subject.send(dispatch())]
+
+
 async def rejected_chain(subject: Subject) -> list[Any]:
     await subject.dispatch(idempotency_key="taken")
     links = [work.options(idempotency_key=key).step(Order(action=key)) for key in ("free", "taken")]
@@ -186,6 +266,7 @@ ACCEPTING = {
     "unique raises": dispatching("snooze", "snooze", unique=aj.Unique(on_conflict="raise")),
     "unique while queued": dispatching("succeed", "succeed", unique=aj.Unique(while_="queued")),
     "unique per period": dispatching("succeed", "succeed", "fail", "fail", unique=aj.Unique(period=366 * 86400)),
+    "replay of a delayed run": replaying_canceled("succeed", delay=3600),
     "transactions": transactions,
 }
 PERFORMING = {
@@ -204,6 +285,14 @@ PERFORMING = {
     "rejected chain": rejected_chain,
     "canceled dependency": canceled_dependency,
     "replay": replay,
+    "replay of a chain link": replayed_link,
+    "replay of a snoozed run": replaying_canceled("snooze"),
+    "replay of a retrying run": replaying_canceled("error"),
+    "canceled chain with a key": chaining("cancel", "cancel", idempotency_key="key"),
+    "chain beyond a deadline": chain_beyond_deadline,
+    "expiry of a started run": dispatching("snooze", "error", expires_in=600),
+    "context variables": context_variables,
+    "awaited runs": awaited_runs,
 }
 UNCOMPARED_FIELDS = ("namespace", "traceparent", "trace_id", "claimed_by", "unique_digest")
 
@@ -247,7 +336,8 @@ async def _engine(sqlite_url: str) -> AsyncIterator[None]:
 @pytest.mark.parametrize("name", ACCEPTING | PERFORMING)
 async def test_inline_dispatcher_matches_a_runtime(name: str, sqlite_url: str) -> None:
     scenario = (ACCEPTING | PERFORMING)[name]
-    async with JobHarness(work, durable, store=sqlite_url) as harness:
+    origin.set("test")
+    async with JobHarness(work, durable, waiter, long_sleep, store=sqlite_url) as harness:
         expected = await observe(scenario, Subject(harness.runtime, harness.drain))
     with InlineDispatcher(on_error=lambda error, job: None) as inline:
         assert await observe(scenario, Subject(inline)) == expected
@@ -294,6 +384,78 @@ async def test_operations_that_need_a_store_are_refused(make: Callable[[], Any])
     for operation in (dispatch, handle.replay, handle.result, partial(make().dispatch, work, Order(), after=new_id())):
         with pytest.raises((aj.InvalidOption, aj.ResultTimeout), match="job_harness"):
             await operation()
+
+
+async def test_def_handler_decides_its_outcome_after_a_timeout(sqlite_url: str) -> None:
+    async def scenario(subject: Subject) -> list[Any]:
+        handles = [await subject.dispatch(action, overrun) for action in ("return", "stop")]
+        for handle in handles:
+            await subject.send(handle.result())
+        return handles
+
+    async with aj.Runtime(store=sqlite_url, jobs=[overrun]) as runtime:
+        expected = await observe(scenario, Subject(runtime))
+    errors: list[type] = []
+    with InlineDispatcher(on_error=lambda error, job: errors.append(type(error))) as inline:
+        assert await observe(scenario, Subject(inline)) == expected
+    assert errors == [aj.errors.AttemptTimedOut]
+
+
+@pytest.mark.parametrize("job", [slow_step, slow_run, long_sleep], ids=lambda job: job.name)
+async def test_exceeding_a_durable_time_limit_is_refused(job: Any) -> None:
+    calls.clear()
+    with InlineDispatcher(on_error=lambda error, job: None), pytest.raises(aj.InvalidOption, match="job_harness"):
+        await job.dispatch()
+    with pytest.raises(aj.InvalidOption, match=r"exceeds.*job_harness"):
+        await asyncio.to_thread(job, fake_context())
+    assert not calls
+
+
+async def test_expired_run_is_refused() -> None:
+    calls.clear()
+    with InlineDispatcher(on_error=lambda error, job: None):
+        first = await work.dispatch(Order(action="fail once"))
+        await work.dispatch(Order(), after=first, expires_in=0.01)
+        await asyncio.sleep(0.02)
+        with pytest.raises(aj.InvalidOption, match=r"expires.*job_harness"):
+            await first.replay()
+    assert "succeed" not in calls
+
+
+async def test_chain_without_a_stored_result_is_refused() -> None:
+    with InlineDispatcher(on_error=lambda error, job: None), pytest.raises(aj.InvalidOption, match="job_harness"):
+        await aj.chain(work.step(Order(action="invalid result")), work.step()).dispatch()
+
+
+@pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher, fake_context])
+async def test_restoring_a_canceled_dependent_is_refused(make: Callable[[], Any]) -> None:
+    dispatch = partial(make().dispatch, work, Order())
+    first = await dispatch(delay=60, idempotency_key="key")
+    await dispatch(after=first)
+    await first.cancel()
+    for operation in (first.replay, partial(dispatch, idempotency_key="key")):
+        with pytest.raises(aj.InvalidOption, match=r"dependents.*job_harness"):
+            await operation()
+    assert (await first.run()).replayed_as is None
+    assert not (await dispatch()).existing
+
+
+async def test_error_of_a_child_does_not_reach_a_concurrent_dispatch() -> None:
+    barrier = asyncio.Barrier(2)
+
+    @aj.job("contract:parent")
+    async def parent() -> None:
+        await work.dispatch(Order(action="fail"))
+        await barrier.wait()
+        await barrier.wait()
+
+    with InlineDispatcher(jobs=[parent]):
+        task = asyncio.ensure_future(parent.dispatch())
+        await barrier.wait()
+        await work.dispatch(Order())
+        await barrier.wait()
+        with pytest.raises(aj.Fail):
+            await task
 
 
 async def test_rollback_of_a_performed_run_is_reported() -> None:

@@ -5,39 +5,32 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 import orjson
 
 from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.values import message_codec
-from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
-from actorjobs._model.run import CancelReason, RunState, describe_state
+from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult, with_outcome
+from actorjobs._model.run import CancelReason, Run, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import ContextMissing
-
-
-class RunOutcome(NamedTuple):
-    """The terminal state of an awaited run, and its result as a JSON value."""
-
-    state: RunState
-    result: Any = None
 
 
 class MemoryJournal(JournalBackend):
     """A `JournalBackend` that skips time instead of suspending the run."""
 
     def __init__(
-        self, find_outcome: Callable[[str], Awaitable[RunOutcome | None]], messages: Mapping[str, Sequence[Any]] = {}
+        self, find_finished: Callable[[str], Awaitable[Run | None]], messages: Mapping[str, Sequence[Any]] = {}
     ) -> None:
         """Create a backend.
 
         Args:
-            find_outcome: Returns the outcome of a run, or `None` if it has not finished.
+            find_finished: Returns an awaited run, or `None` if it has not finished.
             messages: The messages that the handler will receive, by name.
         """
         self.entries: dict[str, Entry] = {}
-        self._find_outcome = find_outcome
+        self._find_finished = find_finished
         self._inbox = defaultdict[str, deque[str]](deque)
         for name, values in messages.items():
             self._inbox[name] += (message_codec(value.__class__).encode(value)[1] for value in values)
@@ -72,15 +65,12 @@ class MemoryJournal(JournalBackend):
             if self._inbox[name]:
                 return done._replace(source=name, result=self._inbox[name].popleft())
         for run_id in wait.runs:
-            outcome = await self._find_outcome(run_id)
-            if outcome is not None:
-                done = done._replace(source=run_id, other_run=run_id)
-                if outcome.state is RunState.SUCCEEDED:
-                    return done._replace(result=orjson.dumps(outcome.result).decode())
-                error = {"name": "RunFailed", "message": f"Run {run_id} {describe_state(outcome.state)}."}
-                return done._replace(
-                    state=StepState.FAILED.value, error=orjson.dumps(error | {"state": outcome.state}).decode()
-                )
+            if run := await self._find_finished(run_id):
+                result = orjson.dumps(run.result).decode()
+                row = {"id": run.id, "state": run.state, "reason": run.reason, "result": result}
+                error = run.errors[-1] if run.errors and run.state is RunState.DEAD_LETTERED else None
+                cause = run.reason if error is None else f"{error.name}: {error.message}"
+                return with_outcome(done._replace(source=run_id), row, cause)
         return done if wait.is_due else wait.entry
 
     async def reject(self, entry: Entry, reason: str) -> bool:

@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any
 
 import orjson
@@ -33,10 +32,10 @@ from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.inline.journal import MemoryJournal, RunOutcome
+from actorjobs._runtime.inline.journal import MemoryJournal
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
-from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, PayloadInvalid, ResultInvalid, ResultTimeout
+from actorjobs.errors import AttemptCanceled, AttemptTimedOut, IgnoredCancellation, PayloadInvalid, ResultInvalid
 
 
 class LocalBackend:
@@ -101,9 +100,9 @@ async def perform_inline(
         AttemptTimedOut: The handler exceeded the envelope's timeout.
         IgnoredCancellation: The handler kept running after its timeout.
     """
-    journal = MemoryJournal(partial(find_outcome, dispatcher))
+    journal = MemoryJournal(lambda run_id: dispatcher.runs.wait(run_id, None))
     ctx = build_context(definition, envelope, app, LocalBackend(portal_loop()), journal)
-    outcome = await call_inline(definition, envelope, ctx, dispatcher=dispatcher, middleware=middleware)
+    outcome = await call_inline(definition, envelope, ctx, copy_context(), dispatcher=dispatcher, middleware=middleware)
     try:
         if isinstance(outcome, BaseException):
             raise outcome
@@ -118,9 +117,11 @@ async def call_inline(
     definition: Definition,
     envelope: Envelope,
     ctx: JobContext[Any],
+    variables: Context,
     *,
     dispatcher: Dispatcher,
     middleware: Sequence[Middleware] = (),
+    waits_for_thread: bool = False,
 ) -> CallResult:
     """Call the handler within its timeout, and return its result or its error."""
     constructor_args = encode_constructor_args(envelope)
@@ -135,17 +136,18 @@ async def call_inline(
     work = handle(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
     )
-    task = start_task(work, name=envelope.id, context=copy_context())
+    task = start_task(work, name=envelope.id, context=variables)
     timed_out = not (await _wait(task, definition, None if definition.is_durable else envelope.timeout))[0]
     if timed_out:
         ctx.cancel_reason = CancelReason.TIMEOUT
-        _cancel(task, definition)
+        if definition.is_async or not waits_for_thread:  # A worker lets a thread finish within the grace period.
+            _cancel(task, definition)
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
             return IgnoredCancellation("The handler was canceled after its timeout but kept running.")
     outcome = await task
     if isinstance(outcome, AttemptResult) and outcome.members:
         [outcome] = outcome.members
-    if timed_out and isinstance(outcome, asyncio.CancelledError):
+    if timed_out and isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
         return AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
     return outcome
 
@@ -168,15 +170,6 @@ def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     cancellation.request()
     timer = asyncio.get_running_loop().call_later(CANCEL_GRACE_SECONDS, cancellation.force)
     task.add_done_callback(lambda _task: timer.cancel())
-
-
-async def find_outcome(dispatcher: Dispatcher, run_id: str) -> RunOutcome | None:
-    """Wait for another run. A test dispatcher has already performed it, or never will."""
-    try:
-        run = await dispatcher.runs.wait(run_id, None)
-    except ResultTimeout:
-        return None
-    return RunOutcome(run.state, run.result)
 
 
 def get_retry(definition: Definition, envelope: Envelope) -> Retry:

@@ -18,9 +18,9 @@ from sqlalchemy import Connection, func, select
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.partitions import has_order_value, limit_name
 from actorjobs._model.claims import Fence
-from actorjobs._model.journal import Entry, StepState, Wait
-from actorjobs._model.lifecycle import RESULT_REJECTED, TERMINAL
-from actorjobs._model.run import NIL_ID, RunState, describe_state, is_run_id
+from actorjobs._model.journal import Entry, StepState, Wait, with_outcome
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import NIL_ID, RunState, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import find_current_holders
@@ -164,7 +164,7 @@ class WaitGroup:
             run = self._awaited.get(run_id, {"id": run_id, "state": "deleted", "reason": None, "finished_at": None})
             if run["state"] in TERMINAL or run["state"] == "deleted":
                 at = run["finished_at"] or wait.entry.due_at or self._now()
-                entry = _with_outcome(
+                entry = with_outcome(
                     wait.entry._replace(source=run_id), run, self._causes.get(run["id"], run["reason"])
                 )
                 arrivals.append(_Arrival(at, run["id"], entry))
@@ -202,19 +202,6 @@ def find_deadlocks(
 def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None:
     """Delete the rows of these waits, given as pairs of a run ID and an entry name."""
     delete_rows(connection, waits, ({"run_id": run_id, "name": name} for run_id, name in names))
-
-
-def _with_outcome(entry: Entry, run: Row, cause: str | None) -> Entry:
-    entry = entry._replace(other_run=run["id"] if is_run_id(run["id"]) else NIL_ID)
-    if run["state"] != RunState.SUCCEEDED:
-        message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {cause}" if cause else ".")
-        error = {"name": "RunFailed", "message": message}
-    elif run["reason"] == RESULT_REJECTED:
-        message = f"Run {run['id']} succeeded, but its result could not be stored. See its error."
-        error = {"name": "ResultInvalid", "message": message}
-    else:
-        return entry._replace(state=StepState.DONE.value, result=run["result"] or "null")
-    return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": run["state"]}).decode())
 
 
 def _merge_names(first: str | None, second: str | None) -> str | None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from contextvars import Context, copy_context
 from typing import Annotated, Any
 
 import anyio
@@ -14,6 +15,8 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from celery.schedules import crontab
 from fastapi import Depends, FastAPI, Query
+from flask import Flask
+from opentelemetry import trace
 from pydantic import Secret, SecretBytes, SecretStr, TypeAdapter
 
 from actorjobs._codec.secret_fields import secret_fields
@@ -21,6 +24,7 @@ from actorjobs._compat import django as django_internals
 from actorjobs._compat.anyio import is_shielded
 from actorjobs._compat.celery import deliver, get_cron_field
 from actorjobs._compat.changes import warn_incompatible
+from actorjobs._compat.context_variables import SHARED_WITH_INLINE_HANDLERS
 from actorjobs._compat.fastapi import EXIT_STACK_KEY, find_request_parameters
 from actorjobs._compat.opentelemetry import LEGACY_SUPPRESSION_KEY, get_suppression_key
 from tests.compatibility.internals.support import run_python
@@ -58,6 +62,14 @@ def test_pydantic_secrets(kind: Any) -> None:
 
 def test_opentelemetry_suppression_key() -> None:
     assert get_suppression_key() != LEGACY_SUPPRESSION_KEY
+
+
+def test_context_variable_names() -> None:
+    async def list_names() -> set[str]:
+        with Flask("shop").app_context(), trace.use_span(trace.INVALID_SPAN):
+            return {variable.name for variable in copy_context()}
+
+    assert Context().run(async_to_sync(list_names)).issuperset(SHARED_WITH_INLINE_HANDLERS)
 
 
 def test_celery_cron_fields() -> None:
