@@ -19,6 +19,7 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol
 
+from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import Claim, NextAttempt
 from actorjobs._store.records import SOON_SECONDS, Notification, PollResult
@@ -56,28 +57,6 @@ POLICY_ADVICE = (
     "queue depth does not work. Exempt the actorjobs queues from the policy, or scale on the admin API or the "
     "actorjobs.queue.depth metric."
 )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BrokerDepth:
-    """The numbers of ready messages and of consumers in one of the broker's queues."""
-
-    messages: int
-    consumers: int
-
-    def count_unrecorded(self, *, ready: int, running: int) -> int:
-        """Estimate how many of the messages are published jobs without a run.
-
-        Args:
-            ready: The number of due runs in the store.
-            running: The number of running runs in the store.
-
-        Returns:
-            The number of messages that those runs do not account for. It includes stale
-            notifications, such as those of canceled runs.
-        """
-        # Without consumers, the messages of the running runs have been requeued.
-        return max(self.messages - ready - (0 if self.consumers else running), 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -73,7 +73,7 @@ async def test_dead_letter_is_found_edited_and_replayed(page: Page, site: tuple[
     await page.locator(f"#row-{failed.id} .open").click()
     await expect(page.get_by_role("heading", name="ValueError")).to_be_visible()
     await page.get_by_role("link", name="Edit and replay").click()
-    await page.get_by_label(re.compile("^id")).fill("5")
+    await page.get_by_role("textbox", name=re.compile("^id")).fill("5")
     await page.get_by_label("Reason").fill("a wrong number")
     await page.get_by_role("button", name="Replay").click()
     heading = page.get_by_role("heading", level=1)

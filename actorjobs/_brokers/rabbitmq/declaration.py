@@ -17,7 +17,7 @@ from aiormq.exceptions import (
     ChannelPreconditionFailed,
 )
 
-from actorjobs._brokers.notifier import BrokerDepth
+from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.rabbitmq.connection import (
     TIMEOUT_SECONDS,
     BrokerLimitReached,

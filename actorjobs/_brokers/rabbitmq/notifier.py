@@ -11,7 +11,8 @@ from random import Random
 from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
-from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
+from actorjobs._brokers.depth import BrokerDepth
+from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerInfo, BrokerStats, Notifier, RecordJob
 from actorjobs._brokers.rabbitmq.cleanup import is_full, scan_rejected
 from actorjobs._brokers.rabbitmq.connection import (
     BrokerLimitReached,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 
-from actorjobs._brokers.notifier import BrokerDepth
+from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from actorjobs._brokers.rabbitmq.declaration import fetch_depths
 from actorjobs._brokers.rabbitmq.topology import LEVELS
