@@ -45,7 +45,7 @@ from actorjobs.errors import (
 )
 from actorjobs.testing._dispatcher import BaseDispatcher, watch_transaction
 from actorjobs.testing._journal import StrictJournal
-from actorjobs.testing._runs import MemoryRun, NeedsHarness
+from actorjobs.testing._runs import MemoryRun, NeedsHarness, performed_run
 
 OnError = Callable[[BaseException, str], None]
 """A callback that receives a handler's exception and the job name."""
@@ -152,6 +152,7 @@ class InlineDispatcher(BaseDispatcher):
         if isinstance(ctx, DurableContext):
             journal.bind(get_journal(ctx), stored.run.inserted_at)
         variables = self._variables.copy()
+        variables.run(performed_run.set, stored)
         for variable, value in copy_context().items():
             if variable.name in SHARED_WITH_INLINE_HANDLERS:
                 variables.run(variable.set, value)

@@ -9,12 +9,14 @@ from datetime import datetime
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.journal import Journal
 from actorjobs._model.journal import Entry
+from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline.journal import MemoryJournal
+from actorjobs.testing._dispatcher import watch_transaction
 from actorjobs.testing._runs import NeedsHarness
 
 
 class StrictJournal(MemoryJournal):
-    """A backend that raises `NeedsHarness` where a worker would enforce a time limit."""
+    """A backend that follows transactions, and raises `NeedsHarness` where a worker would enforce a time limit."""
 
     def bind(self, journal: Journal, deadline_start: datetime) -> None:
         self._journal = journal
@@ -25,6 +27,10 @@ class StrictJournal(MemoryJournal):
         if job and job.deadline and (self.now() - self._deadline_start).total_seconds() >= job.deadline:
             self._journal.gate.fail(NeedsHarness("a durable run that exceeds its deadline"))
         return await super().save(entry)
+
+    async def save_in(self, entry: Entry, tx: Transaction) -> bool:
+        watch_transaction(tx, lambda is_committed: self.entries.update({entry.name: entry} if is_committed else {}))
+        return True
 
     def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
         deadline = time.monotonic() + seconds

@@ -64,6 +64,7 @@ class RecordingDispatcher(BaseDispatcher):
 
     def _add(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         results = super()._add(envelopes, tx)
+        self._runs.unblock()
         self.dispatches += (
             Dispatched(job=envelope.job, payload=envelope.payload, queue=envelope.queue, envelope=envelope)
             for envelope, result in zip(envelopes, results, strict=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import fields, replace
 from datetime import UTC, datetime
 from operator import attrgetter
@@ -49,12 +50,17 @@ _FINISH_FIELDS = {
     RunState.CANCELED: "canceled_at",
 }
 
+performed_run: ContextVar[MemoryRun | None] = ContextVar("actorjobs_performed_run", default=None)
+"""The run whose handler is being performed inline."""
+
 
 class NeedsHarness(InvalidOption):
     """A test double cannot behave as a runtime would."""
 
     def __init__(self, feature: str) -> None:
         super().__init__(f"A test double does not support {feature}. Use the job_harness fixture instead.")
+        if stored := performed_run.get():  # The test must fail even if the handler catches this error.
+            stored.exceptions.append((self, stored.run.job))
 
 
 class MemoryRun:

@@ -468,3 +468,42 @@ async def test_error_of_a_child_reaches_the_test_with_its_traceback() -> None:
     with InlineDispatcher(), pytest.raises(aj.Fail) as caught:
         await work.dispatch(Order(action="failing child"))
     assert [entry.name for entry in caught.traceback].count("work") == 1
+
+
+@aj.job("contract:record", retry=aj.Retry(attempts=1))
+async def record(ctx: aj.DurableContext, commit: bool) -> int:
+    async def write() -> int:
+        async with AsyncSession(engines[0]) as session:
+            await ctx.record_step_in(session, 7)
+            if commit:
+                await session.commit()
+        return 7
+
+    return await ctx.step("write", write)
+
+
+async def test_step_is_recorded_only_if_its_transaction_commits() -> None:
+    with InlineDispatcher():
+        assert await (await record.dispatch(commit=True)).result() == await record(fake_context(), commit=True) == 7
+        for perform in (record.dispatch, partial(record, fake_context())):
+            with pytest.raises(aj.StepFailed, match="not committed"):
+                await perform(commit=False)
+
+
+async def test_handler_cannot_swallow_a_refusal() -> None:
+    @aj.job("contract:swallow")
+    async def swallow() -> None:
+        child = await work.dispatch(Order(), delay=60)
+        with suppress(Exception):
+            await child.replay()
+
+    with InlineDispatcher(jobs=[swallow]), pytest.raises(aj.InvalidOption, match="job_harness"):
+        await swallow.dispatch()
+
+
+@pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher, fake_context])
+async def test_new_dependent_of_a_canceled_run_is_canceled(make: Callable[[], Any]) -> None:
+    dispatch = partial(make().dispatch, work, Order())
+    first = await dispatch(delay=60)
+    await first.cancel()
+    assert (await (await dispatch(after=first)).run()).state is aj.RunState.CANCELED
