@@ -17,7 +17,7 @@ from actorjobs._store.backends.postgres import server_info
 from actorjobs._store.sql import diagnostics
 from tests.conftest import MakeRuntime
 from tests.store.databases import admin_engine
-from tests.support.waiting import answered, becomes
+from tests.support.waiting import answered, becomes, polling
 
 
 @aj.job("test:nothing")
@@ -52,18 +52,16 @@ async def test_reports_an_idle_transaction_with_a_working_remedy(
     async with make_runtime(nothing, store=any_url).client() as runtime, engine.connect() as forgotten:
         session = (await forgotten.execute(query)).one()[0]
 
-        async def is_idle() -> bool:
-            return any(
-                "idle in transaction), open for " in finding.message
-                for finding in await session_findings(runtime, session)
-            )
-
         async def is_gone() -> bool:
             return not await session_findings(runtime, session)
 
         try:
-            await becomes(is_idle)
-            [finding] = await session_findings(runtime, session)
+            # Read only until it appears. On MySQL, the statements of other tests can make any read come up empty.
+            async for _ in polling():
+                findings = await session_findings(runtime, session)
+                if any("idle in transaction), open for " in finding.message for finding in findings):
+                    break
+            [finding] = findings
             assert (finding.level, "canary" in str(finding)) == ("warning", False)
             async with engine.connect() as other:
                 await other.execute(text(finding.advice.partition(": ")[2]))
