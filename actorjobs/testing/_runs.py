@@ -134,6 +134,8 @@ class MemoryRuns:
         self._dispatch = dispatch
         self._runs: dict[str, MemoryRun] = {}
         self._blocked: dict[str, MemoryRun] = {}
+        self._predecessors: dict[str, MemoryRun] = {}
+        """The run that each successor supersedes, by the successor's ID."""
         self._canceled_with: dict[str, MemoryRun] = {}
         """The dependency that each dependent was canceled with, by the dependent's ID."""
 
@@ -163,10 +165,8 @@ class MemoryRuns:
                     undo.callback(self.discard, envelope.id)
                 resolved[envelope.id] = accepted.run_id
                 results.append(accepted)
-            if len(envelopes) > 1:
-                successor_ids = {other.run.replayed_as for other in self._runs.values() if other.run.replayed_as}
-                for _, error in find_foreign_links(envelopes, results, successor_ids, self._read_key):
-                    raise error
+            for _, error in find_foreign_links(envelopes, results, self._predecessors, self._read_key):
+                raise error
             for run_id, dependency in self._canceled_with.items():
                 if dependency.run.replayed_as and not self[run_id].run.replayed_as:
                     raise NeedsHarness("repeating a run whose dependents were canceled with it")
@@ -194,6 +194,7 @@ class MemoryRuns:
             raise NeedsHarness("repeating a durable run")
         if predecessor is not None:
             predecessor.update(replayed_as=envelope.id)
+            self._predecessors[envelope.id] = predecessor
         if first is not None:
             first.update(idempotency_key=None)
             first.record("key_released", first.run.state, to=envelope.id)
@@ -244,9 +245,10 @@ class MemoryRuns:
         del self._runs[run_id]
         self._blocked.pop(run_id, None)
         self._canceled_with.pop(run_id, None)
+        predecessor = self._predecessors.pop(run_id, None)
+        if predecessor is not None and predecessor.run.replayed_as == run_id:
+            predecessor.update(replayed_as=None)
         for other in self._runs.values():
-            if other.run.replayed_as == run_id:
-                other.update(replayed_as=None)
             if other.history[-1].detail.get("to") == run_id:
                 other.history.pop()
                 other.update(idempotency_key=other.envelope.idempotency_key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import parse_qs
@@ -111,6 +112,20 @@ def parse_int(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS):
         raise InvalidOption(f"Expected a non-negative integer of at most {MAX_DIGITS} digits, got {text[:20]!r}.")
     return int(text)
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a non-negative number of seconds from a form.
+
+    Returns:
+        The number of seconds.
+
+    Raises:
+        InvalidOption: The text is not such a number.
+    """
+    if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
+        raise InvalidOption(f"Expected a number of seconds, such as 60 or 0.5, got {text[:20]!r}.")
+    return float(text)
 
 
 def form_value(form: Mapping[str, Sequence[str]], name: str) -> str | None:

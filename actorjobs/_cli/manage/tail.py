@@ -72,6 +72,7 @@ async def _redact(runtime: Runtime, change: Change) -> Change:
         run = await runtime.runs.get(change.run_id)
     except RunNotFound:
         return replace(change, entry=replace(change.entry, detail={}))
+    # Reload every time, because a deploy can add secret fields while this command runs.
     redactors = await get_admin(runtime).reports.redactors()
     return replace(change, entry=redactors.for_run(run).entry(change.entry))
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 from starlette.responses import Response
 
 from actorjobs._store.reports import LimitUsage
-from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import form_value, parse_int
+from actorjobs.web._http import form_value, parse_int, parse_seconds
 from actorjobs.web._request import RequestContext
 
 
@@ -34,14 +31,12 @@ async def update_limit(ctx: RequestContext) -> Response:
     """Apply the limit form. Blank fields are treated as not set."""
     form = await ctx.form()
     concurrency, rate, per = (form_value(form, name) for name in ("concurrency", "rate", "per"))
-    if per is not None and not re.fullmatch(r"[0-9]+(\.[0-9]+)?", per):
-        raise InvalidOption(f"Expected a number of seconds, such as 60 or 0.5, got {per[:20]!r}.")
     await set_limit(
         ctx,
         form_value(form, "key") or "",
         concurrency=None if concurrency is None else parse_int(concurrency),
         rate=None if rate is None else parse_int(rate),
-        per=None if per is None else float(per),
+        per=None if per is None else parse_seconds(per),
         reason=form_value(form, "reason"),
     )
     return ctx.render.redirect("/limits")
