@@ -136,10 +136,22 @@ async def test_unprivileged_user_gets_no_findings_about_other_sessions(
             findings = await reader.diagnose()
             assert not [finding for finding in findings if finding.check in ("old transaction", "server")]
             assert [finding.check for finding in findings].count("connections") == 1
+            if engine.dialect.name != "postgresql":
+                assert "not checked, because this user lacks permission to list them" in str(findings)
     finally:
         async with engine.begin() as admin:
             for statement in cleanup:
                 await admin.execute(text(statement))
+
+
+async def test_reports_that_transactions_could_not_be_listed(
+    mariadb_url: str, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Signal the error, because its real cause would affect every session of the server.
+    failure = text("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 3854")
+    monkeypatch.setattr("actorjobs._store.backends.mysql.server_info._TRANSACTIONS", failure)
+    async with make_runtime(nothing, store=mariadb_url).client() as runtime:
+        assert "not checked, because the server could not list them" in str(await runtime.diagnose())
 
 
 async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: str, make_runtime: MakeRuntime) -> None:

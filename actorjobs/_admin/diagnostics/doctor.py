@@ -211,6 +211,8 @@ async def _check_server(store: Store) -> AsyncIterator[Finding]:
         names = ", ".join(info.stale_sequences)
         message = f"inserts fail because sequences lag behind their tables (typical after logical replication): {names}"
         yield Finding("sequences", "error", message, f"As the owner of the tables, run: {info.sequence_repair}")
+    if info.unlisted_reason:  # This is normal on a healthy server, so it must not raise an alert.
+        yield Finding("transactions", "ok", f"not checked, because {info.unlisted_reason}")
     old = [
         blocker
         for blocker in info.old_transactions

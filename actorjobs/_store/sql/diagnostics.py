@@ -92,6 +92,7 @@ class ServerInfo:
         connections: The number of open connections.
         old_transactions: The transactions that prevent the cleanup of dead rows.
         lock_holders: The transactions that hold locks that workers need.
+        unlisted_reason: Why transactions could not be listed, or `None` if they were.
         replication: The replication mode.
     """
 
@@ -100,6 +101,7 @@ class ServerInfo:
     connections: int
     old_transactions: Sequence[OldTransaction]
     lock_holders: Sequence[OldTransaction]
+    unlisted_reason: str | None
     replication: Replication
     stale_sequences: Sequence[str] = ()
     """The sequences that would generate an ID that is already taken."""
@@ -114,7 +116,7 @@ Blockers: TypeAlias = tuple[list[OldTransaction], list[OldTransaction]]
 async def inspect_server(
     database: Database,
     read_connections: Callable[[Connection], tuple[str, int, int]],
-    read_blockers: Callable[[Connection, int], Blockers],
+    read_blockers: Callable[[Connection, int], Blockers | None],
     read_replication: Callable[[Connection], Replication],
 ) -> ServerInfo:
     """Collect diagnostics from a database server.
@@ -124,22 +126,23 @@ async def inspect_server(
         read_connections: Returns the server's name, connection limit, and connection
             count.
         read_blockers: Returns the blocking transactions, given the minimum age of a
-            lock holder in seconds.
+            lock holder in seconds, or `None` if the server cannot list them right now.
         read_replication: Returns the replication mode.
     """
     name, limit, count = await database.read(read_connections)
     try:
-        old_transactions, lock_holders = await database.read(
-            lambda connection: read_blockers(connection, LOCKED_SECONDS)
-        )
-    except StorePermissionDenied:  # Listing transactions may require a privilege.
-        old_transactions = []
-        lock_holders = []
+        blockers = await database.read(lambda connection: read_blockers(connection, LOCKED_SECONDS))
+        unlisted_reason = "the server could not list them this time" if blockers is None else None
+    except StorePermissionDenied:
+        blockers = None
+        unlisted_reason = "this user lacks permission to list them"
+    old_transactions, lock_holders = blockers or ((), ())
     return ServerInfo(
         name=name,
         max_connections=limit,
         connections=count,
         old_transactions=old_transactions,
         lock_holders=lock_holders,
+        unlisted_reason=unlisted_reason,
         replication=await database.read(read_replication),
     )

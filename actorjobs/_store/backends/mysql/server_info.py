@@ -39,7 +39,7 @@ def _read_connections(connection: Connection) -> tuple[str, int, int]:
 _CANNOT_CONVERT = 3854
 
 
-def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
+def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers | None:
     old_transactions: list[OldTransaction] = []
     lock_holders: list[OldTransaction] = []
     try:
@@ -50,7 +50,7 @@ def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
         # store's statements do.
         if ERRORS.code(error) != _CANNOT_CONVERT:
             raise
-        return old_transactions, lock_holders
+        return None
     for thread, is_idle, seconds, keeps_rows, has_locks in rows:
         description = f"connection {thread} ({'idle in transaction' if is_idle else 'active'})"
         transaction = OldTransaction(description=description, seconds=float(seconds), remedy=f"KILL {thread}")
