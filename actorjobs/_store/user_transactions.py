@@ -141,8 +141,8 @@ class UserTransactions:
                 _disable_schema_translation(connection),
                 self._context.dialect.in_user_transaction(connection) as schema,
             ):
-                self._check_database(connection, schema)
                 self._context.dialect.ensure_transaction(connection)
+                self._check_database(connection, schema)
                 return work(connection)
         except driver_error as error:
             raise DBAPIError.instance(None, None, error, driver_error) from error

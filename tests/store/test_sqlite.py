@@ -164,6 +164,31 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
     engine.dispose()
 
 
+@pytest.mark.parametrize("begin", ["BEGIN", "SAVEPOINT outer_block"])
+async def test_deferred_transaction_takes_the_write_lock_before_reading(
+    store: Store, sqlite_url: str, begin: str
+) -> None:
+    run_ids = await accepted(store, envelope(), envelope())
+    engine = create_engine(sqlite_url)
+
+    @event.listens_for(engine, "after_cursor_execute")
+    def write_unless_locked(*_: object) -> None:
+        with (
+            closing(sqlite3.connect(database_path(sqlite_url), timeout=0)) as other,
+            suppress(sqlite3.OperationalError),
+        ):
+            other.execute("UPDATE actorjobs_runs SET failures = failures + 1")
+            other.commit()
+
+    for run_id in run_ids:  # Only the first transaction of an engine reads the database's identity.
+        with engine.begin() as connection:
+            connection.exec_driver_sql(begin)
+            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), connection)
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT count(*) FROM actorjobs_messages")) == 2
+    engine.dispose()
+
+
 async def test_synchronous_caller_inserts_in_its_own_transaction(store: Store, sqlite_url: str) -> None:
     engine = create_engine(sqlite_url)
     with Session(engine) as session, engine.connect() as connection:

@@ -291,7 +291,7 @@ class Dialect(ABC):
         return nullcontext()
 
     def ensure_transaction(self, connection: Connection) -> None:
-        """Ensure that the caller's transaction has also begun in the database."""
+        """Ensure that the caller's transaction has begun in the database. Call this before reading."""
         return
 
     def lock_name(self, connection: Connection, name: str) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 import orjson
 from sqlalchemy import ColumnElement, Connection, LargeBinary, Text, case, cast, func
 from sqlalchemy.dialects import sqlite
+from sqlalchemy.exc import OperationalError
 
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -300,14 +301,18 @@ class SqliteDialect(Dialect):
         wake_workers_of(connection.connection, PENDING)
 
     def ensure_transaction(self, connection: Connection) -> None:
-        """Force the driver to begin the caller's transaction.
+        """Begin the caller's transaction if necessary, and take the write lock.
 
         Python's `sqlite3` begins a transaction only at the first write. Until then,
-        data that was read can change, and releasing a savepoint commits.
+        data that was read can change, and releasing a savepoint commits. A deferred
+        transaction waits for the write lock only if it has not read anything yet.
         """
-        driver: Any = connection.connection.driver_connection
-        if not driver.in_transaction:
+        try:
             connection.exec_driver_sql("DELETE FROM actorjobs_identity WHERE 0")
+        except OperationalError as error:
+            # The caller reports a database without the store's tables.
+            if getattr(error.orig, "sqlite_errorcode", None) != sqlite3.SQLITE_ERROR:
+                raise
 
     def mentions(self, column: ColumnElement[Any], substring: str) -> ColumnElement[bool]:
         # SQLite's LIKE already ignores ASCII case, and is twice as fast.
