@@ -108,6 +108,15 @@ def parse_fairness_key(partition_key: str) -> str:
     return partition_key.partition(SEPARATOR)[0][2:]
 
 
+def upper_bound(first: str) -> str:
+    """Return a bound past the partition keys whose first character is `first`.
+
+    The second character is always a digit, `=`, or `SEPARATOR`. Don't use the highest code
+    point, because MySQL cannot list its sessions while a statement contains it.
+    """
+    return f"{first}~"
+
+
 def limit_name(key: str) -> str:
     """Return the name of a limit key, such as `customer_id` for `customer_id=42`."""
     return key.partition("=")[0]

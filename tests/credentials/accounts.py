@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
-from tests.store.databases import admin_engine
+from tests.store.databases import admin_engine, query_sessions
 from tests.support.waiting import TIMEOUT_SECONDS
 
 SECRET = "secret-canary"
@@ -74,7 +74,10 @@ class Account:
             return
         self.password = new_token()[:200]  # Without TLS, MySQL's login encrypts it as a single RSA block.
         await self.execute(f"ALTER USER {self.name} IDENTIFIED BY '{self.password}'")
-        for session in await self.execute(f"SELECT id FROM information_schema.processlist WHERE user = '{self.name}'"):
+        query = f"SELECT id FROM information_schema.processlist WHERE user = '{self.name}'"
+        async with admin_engine(self._admin_url, poolclass=NullPool).connect() as admin:
+            session_ids = await query_sessions(admin, query)
+        for session in session_ids:
             with suppress(DBAPIError):  # The session has already ended.
                 await self.execute(f"KILL {session}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -259,6 +260,23 @@ async def is_unavailable(stores: Stores, url: str) -> str:
     return str(raised.value)
 
 
+async def query_sessions(connection: AsyncConnection, query: str) -> Sequence[int]:
+    """Return the first column of a query on the server's sessions.
+
+    MySQL fails such a query (error 3854) while any session's statement is not valid utf8mb3.
+    """
+    values: Sequence[int] = ()
+    async for _ in polling():
+        try:
+            values = (await connection.scalars(text(query))).all()
+            break
+        except OperationalError as error:
+            if error.orig is None or error.orig.args[0] != 3854:
+                raise
+            await asyncio.sleep(0.15)  # InnoDB refreshes its transaction list only after 0.1 s without a read.
+    return values
+
+
 async def kill_connections(admin: AsyncEngine) -> int:
     """Close the other connections to the database, and return their number."""
     async with admin.connect() as connection:
@@ -267,12 +285,7 @@ async def kill_connections(admin: AsyncEngine) -> int:
             result = await connection.execute(text(f"{query} AND pid <> pg_backend_pid()"))
             return int(result.scalar_one())
         query = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-        ids: Sequence[int] = ()
-        async for _ in polling():
-            # MySQL fails this query (error 3854) while another session's statement contains binary data.
-            with suppress(OperationalError):
-                ids = (await connection.execute(text(query))).scalars().all()
-                break
+        ids = await query_sessions(connection, query)
         for connection_id in ids:
             with suppress(Exception):  # The connection may already be closed.
                 await connection.execute(text(f"KILL {int(connection_id)}"))

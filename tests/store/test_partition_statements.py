@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, event, text
 
+from actorjobs._jobs.partitions import PARKED
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._store.limits import statements
+from actorjobs._store.limits.cursor import PartitionCursor
 from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.store import Store
@@ -82,3 +85,21 @@ async def test_statements_do_not_read_whole_partitions(store: Store, sql: Partit
             assert count_rows_read(connection) - before < RUNS_PER_PARTITION, name
 
     await store._context.database.write(check)  # pyright: ignore[reportPrivateUsage]
+
+
+async def test_range_bounds_fit_utf8mb3(store: Store, sql: PartitionSql, where: dict[str, Any]) -> None:
+    """A four-byte character would make queries on MySQL's process list fail in other sessions."""
+    parameters: list[object] = []
+
+    def record(**arguments: Any) -> None:
+        parameters.append(arguments["parameters"])
+
+    def scan(connection: Connection) -> None:
+        event.listen(connection, "before_cursor_execute", record, named=True)
+        assert tuple(PartitionCursor().next(1, partial(sql.partitions, connection, where))) == KEYS
+        assert sql.parked(connection, where, PARKED, 1) == {}
+
+    async with store.engine.connect() as connection:
+        await connection.run_sync(scan)
+    assert parameters
+    assert "\\U" not in ascii(parameters)

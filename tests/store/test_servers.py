@@ -55,6 +55,7 @@ from tests.store.databases import (
     is_postgres,
     is_unavailable,
     kill_connections,
+    query_sessions,
 )
 from tests.support.waiting import polling
 
@@ -530,5 +531,6 @@ async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEng
           WHERE p.db = DATABASE() AND p.id <> CONNECTION_ID()"""
     async for _ in polling():
         async with admin.connect() as connection:
-            if (await connection.execute(text(query))).scalar_one() == 0:
+            if await query_sessions(connection, query) == [0]:
                 break
+        await asyncio.sleep(0.15)  # InnoDB refreshes its transaction list only after 0.1 s without a read.

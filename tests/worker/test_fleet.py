@@ -27,6 +27,7 @@ from actorjobs._store.sql import pooled
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.worker import Worker
+from tests.store.databases import query_sessions
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 
@@ -283,8 +284,8 @@ async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pyte
             sessions = "pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
             sessions = sessions if is_postgres else "information_schema.processlist WHERE db = DATABASE()"
             async with client.store.engine.connect() as connection:
-                count = await connection.scalar(text(f"SELECT count(*) FROM {sessions}"))
-            return bool(count == 1 + count_connections(client) + 1)
+                [count] = await query_sessions(connection, f"SELECT count(*) FROM {sessions}")
+            return count == 1 + count_connections(client) + 1
 
         await becomes(has_one_connection)
         [alive] = await client.store.workers.list()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TypeAlias
 
-from actorjobs._jobs.partitions import SEPARATOR
+from actorjobs._jobs.partitions import SEPARATOR, upper_bound
 from actorjobs._model.claims import Claim
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK
@@ -71,13 +71,13 @@ class PartitionCursor:
         The hot partition is included with an empty ID instead of its first run.
         """
         size = min((limit + 10) << self._misses, MAX_PARTITIONS)
-        ranges = [("", _upper_bound("9"))]
+        ranges = [("", upper_bound("9"))]
         start = ""
         if self._position:
             priority = self._position[0]
-            start = _upper_bound(chr(ord(priority) - 1))
-            end = _upper_bound(priority)
-            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _upper_bound("9"))]
+            start = upper_bound(chr(ord(priority) - 1))
+            end = upper_bound(priority)
+            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, upper_bound("9"))]
         if self.hot:
             ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
         partitions = read(ranges, size)
@@ -123,11 +123,6 @@ class PartitionCursor:
     def _start_round(self) -> None:
         self._round_start = self._position
         self._has_wrapped = False
-
-
-def _upper_bound(priority: str) -> str:
-    """Return a bound that sorts after all partitions of a priority."""
-    return priority + "\U0010ffff"
 
 
 def _exclude(partition_key: str, after: str, before: str) -> list[tuple[str, str]]:

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partitions import PARKED, has_order_value, parse_order_key
+from actorjobs._jobs.partitions import PARKED, has_order_value, parse_order_key, upper_bound
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -343,7 +343,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         self, connection: Connection, where: Mapping[str, Any], after: str, limit: int
     ) -> dict[str, tuple[str, str]]:
         """Return up to `limit` parked partitions, each with the ID and job of one run."""
-        values = {**where, "each_after": after, "each_before": f"{PARKED}\U0010ffff", "most": limit}
+        values = {**where, "each_after": after, "each_before": upper_bound(PARKED), "most": limit}
         rows = self._fetch(connection, self._parked, values)
         return dict(sorted({row[0]: (read_id(row[1]), row[2]) for row in rows}.items())[:limit])
 

@@ -46,8 +46,7 @@ def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers | No
         rows = connection.execute(_TRANSACTIONS).all()
     except DBAPIError as error:
         # MySQL 8 stores the statements in this table as utf8mb3. The whole query fails
-        # while any session runs a statement with a four-byte character, as some of the
-        # store's statements do.
+        # while any session runs a statement with a four-byte character, such as an emoji.
         if ERRORS.code(error) != _CANNOT_CONVERT:
             raise
         return None
