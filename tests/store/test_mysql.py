@@ -510,3 +510,10 @@ async def test_server_can_be_inspected_during_a_statement_with_a_binary_id(store
         finally:
             await holder.execute(text("SELECT RELEASE_LOCK(:name)"), lock)
             await waiting
+
+
+async def test_bytes_are_sent_as_hexadecimal_literals(store: Store) -> None:
+    """Raw bytes would make queries on MySQL's process list fail in other sessions."""
+    value = bytes.fromhex("01a2c7")
+    row = await store._database.read(lambda connection: connection.exec_driver_sql("SELECT concat(%s)", (value,)).one())
+    assert row._asdict() == {"concat(_binary X'01a2c7')": value}  # A column is named after its expression.

@@ -7,7 +7,7 @@ per second.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
@@ -57,6 +57,20 @@ timeout covers all idle connections rather than only idle transactions.
 """
 
 
+def _wrap_bytes(parameters: Sequence[object]) -> tuple[object, ...]:
+    """Route bytes to `_encode_bytes`, because asyncmy ignores an encoder for `bytes` itself."""
+    return tuple([memoryview(value) if type(value) is bytes else value for value in parameters])
+
+
+def _encode_bytes(value: memoryview, _encoders: object) -> str:
+    """Return a hexadecimal literal.
+
+    While a statement contains raw bytes, MySQL 9.7 fails everyone's queries on
+    `information_schema.processlist` and `innodb_trx`, which monitoring tools rely on.
+    """
+    return f"_binary X'{value.hex()}'"
+
+
 class _StoreDialect(MySQLStartupMixin, MySQLDialect_asyncmy):
     """SQLAlchemy's dialect without the round trips that the store does not need."""
 
@@ -67,6 +81,12 @@ class _StoreDialect(MySQLStartupMixin, MySQLDialect_asyncmy):
 
     def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
         return "READ COMMITTED"
+
+    def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
+        cursor.execute(statement, _wrap_bytes(parameters))
+
+    def do_executemany(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
+        super().do_executemany(cursor, statement, list(map(_wrap_bytes, parameters)), context)
 
     # These two are equivalent to `skip_autocommit_rollback`, which requires SQLAlchemy 2.0.43.
     def do_commit(self, dbapi_connection: Any) -> None:
@@ -88,9 +108,13 @@ class MysqlDatabase(PooledDatabase):
 
     def __init__(self, url: URL, credentials: CredentialSource | None) -> None:
         driver_url, options, pool = _driver_settings(url)
-        import_module("asyncmy")
+        conversions = import_module("asyncmy.converters").conversions | {memoryview: _encode_bytes}
         store_url = driver_url.set(drivername="mysql+actorjobs")
-        session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS), "autocommit": True}
+        session = {
+            "init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS),
+            "autocommit": True,
+            "conv": conversions,
+        }
         # Transactions already end with a commit or rollback, so resetting a returned
         # connection would waste a round trip.
         engine = _create_engine(store_url, options | session, pool | {"pool_reset_on_return": None})
