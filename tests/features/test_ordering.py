@@ -140,6 +140,21 @@ async def test_head_with_a_newer_version_blocks_its_key_on_an_old_worker(harness
     assert (await harness.runtime.runs.get(head.id)).attempt == 0
 
 
+async def test_old_worker_does_not_claim_a_head_that_a_newer_release_partitioned(every_url: str) -> None:
+    newer = aj.job("test:apply", limits=ORDERED, version=2, upcast=lambda payload, _: payload)(handle)
+    async with JobHarness(newer, store=every_url, namespace="rollback") as harness:
+        await harness.runtime.queues.pause("default")
+        head = await newer.dispatch("A")
+    async with JobHarness(apply, store=every_url, namespace="rollback") as harness:
+        await harness.advance(1)  # Both clocks start at the same time, and B must be later than A.
+        await harness.runtime.queues.resume("default")
+        await apply.dispatch("B")
+        await apply.dispatch("x", "8")
+        await harness.drain()
+        assert done == ["x"]
+        assert (await harness.runtime.runs.get(head.id)).attempt == 0
+
+
 async def test_none_is_not_ordered(harness: JobHarness) -> None:
     await apply.dispatch("A", None, "snooze")
     await apply.dispatch("B", None)

@@ -82,10 +82,10 @@ async def test_late_claim_does_not_start_a_run_that_was_taken_over(
 
 
 async def test_lease_loss_releases_prefetched_runs(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    @aj.job("test:block")
+    @aj.job("test:block", on_lease_loss="continue")  # A free actor would release the prefetched run itself.
     async def block() -> None:
         started.append("block")
-        await asyncio.Event().wait()
+        await may_finish.wait()
 
     async def is_settled() -> bool:
         return (await prefetched.run()).state is not aj.RunState.RUNNING
@@ -94,12 +94,14 @@ async def test_lease_loss_releases_prefetched_runs(make_runtime: MakeRuntime, mo
     monkeypatch.setattr("actorjobs._engine.fetcher.INITIAL_AVERAGE_SECONDS", 0.0)
     monkeypatch.setattr("actorjobs._engine.pool.PREFETCH_SECONDS", 3600.0)
     clock = ManualClock()
+    may_finish = asyncio.Event()
     async with make_runtime(block, note, queues={"default": 1}, clock=clock, lease=3) as runtime:
         await fail_heartbeats(runtime, monkeypatch)
         await block.dispatch()
         await until(lambda: started)
         prefetched = await note.dispatch("prefetched")
         await until(lambda: runtime.statistics()["default"].mailbox)
-        clock.at += 2  # Handlers are canceled after two thirds of the lease.
+        clock.at += 2  # The worker gives up its runs after two thirds of the lease.
         await becomes(is_settled)
         assert ((await prefetched.run()).state, started) == (aj.RunState.QUEUED, ["block"])
+        may_finish.set()
