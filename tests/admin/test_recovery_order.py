@@ -215,6 +215,7 @@ async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHar
     assert (await other.run()).state == "succeeded"
 
 
+@pytest.mark.timeout(1800)  # Ordered runs are replayed one transaction at a time, which takes minutes on a busy server.
 @pytest.mark.parametrize("size", [pytest.param(24, marks=pytest.mark.slow), pytest.param(1200, marks=pytest.mark.long)])
 @pytest.mark.parametrize("action", ["retry_many", "replay_many", "batch"])
 async def test_bulk_recovery_keeps_the_order_with_a_live_worker(

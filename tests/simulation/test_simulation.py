@@ -78,9 +78,9 @@ def test_regression(database: Sqlite, name: str) -> None:
 
 
 @pytest.mark.long
-def test_seeds(database: Sqlite) -> None:
-    for seed in range(200):
-        check(database, generate(seed))
+@pytest.mark.parametrize("seed", range(200))
+def test_seed(database: Sqlite, seed: int) -> None:
+    check(database, generate(seed))
 
 
 @pytest.mark.long

@@ -407,13 +407,16 @@ async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypa
 
 
 @pytest.mark.slow
-async def test_slow_and_failing_observers_do_not_block_metrics(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_slow_and_failing_observers_do_not_block_metrics(
+    make_runtime: MakeRuntime, measured: Measured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def sleeps(_observation: aj.types.Observation) -> None:
         await asyncio.sleep(3600)
 
     def fails(_observation: aj.types.Observation) -> None:
         raise RuntimeError("observer failed")
 
+    monkeypatch.setattr("actorjobs._engine.observers.CLOSE_SECONDS", 0.05)
     async with make_runtime(work, observers=[fails, sleeps]):
         for _ in range(5):
             await (await work.dispatch(Work())).result(timeout=60)
