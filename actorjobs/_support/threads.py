@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -48,8 +49,17 @@ class ThreadCall(Generic[T]):
     async def run(self, work: Callable[[], T], limiter: anyio.CapacityLimiter, *, shield: bool) -> T:
         """Return the result of `work`, which must not raise. `shield` applies to anyio's scopes."""
         self.threads.calls.add(self)
+        # anyio 4.17 keeps its callable in a frame that an error's traceback refers to, so it must drop `self`.
+        pending = [self._execute]
         try:
-            await anyio.to_thread.run_sync(self._execute, work, abandon_on_cancel=not shield, limiter=limiter)
+            # Since anyio 4.17, `abandon_on_cancel=False` also defers `Task.cancel()` until the thread returns.
+            await anyio.to_thread.run_sync(lambda: pending.pop()(work), abandon_on_cancel=True, limiter=limiter)
+        except asyncio.CancelledError:
+            is_scope_canceled = anyio.current_effective_deadline() == -math.inf
+            if not (shield and is_scope_canceled) or self._state.cancel():
+                raise
+            with anyio.CancelScope(shield=True):
+                await self.wait()
         finally:
             if self._state.cancel():
                 self.threads.calls.discard(self)

@@ -148,6 +148,7 @@ async def call_inline(
     if isinstance(outcome, AttemptResult) and outcome.members:
         [outcome] = outcome.members
     if timed_out and isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
+        outcome.__traceback__ = None  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
         return AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
     return outcome
 
@@ -163,7 +164,7 @@ async def _wait(task: asyncio.Task[Any], definition: Definition, timeout: float 
 
 def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     """Cancel the handler, honoring its shielded scopes for the grace period."""
-    if not definition.is_async:  # anyio shields the wait for the handler's thread.
+    if not definition.is_async:  # The wait for the handler's thread is shielded from anyio's scopes.
         task.cancel()
         return
     cancellation = Cancellation(task)
