@@ -148,7 +148,7 @@ async def call_inline(
     if isinstance(outcome, AttemptResult) and outcome.members:
         [outcome] = outcome.members
     if timed_out and isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
-        outcome.__traceback__ = None  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
+        codec.clear_frames(outcome)  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
         return AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
     return outcome
 
