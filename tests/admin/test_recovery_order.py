@@ -215,8 +215,14 @@ async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHar
     assert (await other.run()).state == "succeeded"
 
 
-@pytest.mark.timeout(1800)  # Ordered runs are replayed one transaction at a time, which takes minutes on a busy server.
-@pytest.mark.parametrize("size", [pytest.param(24, marks=pytest.mark.slow), pytest.param(1200, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "size",
+    [
+        pytest.param(24, marks=pytest.mark.slow),
+        # Ordered runs are replayed one transaction at a time, which takes minutes on a busy server.
+        pytest.param(1200, marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
+    ],
+)
 @pytest.mark.parametrize("action", ["retry_many", "replay_many", "batch"])
 async def test_bulk_recovery_keeps_the_order_with_a_live_worker(
     make_runtime: MakeRuntime, every_url: str, action: str, size: int
