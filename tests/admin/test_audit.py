@@ -203,6 +203,7 @@ async def test_policy_guards_the_audit_log(make_runtime: MakeRuntime) -> None:
                     await call
 
 
+@pytest.mark.slow
 async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(clock=clock).client() as runtime:

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 APP = """
 import asyncio, logging
 import actorjobs as aj
@@ -19,6 +21,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_unclosed_runtime_logs_one_line(tmp_path: Path) -> None:
     # In this process, the heartbeat thread would outlive the test and log warnings during later tests.
     process = subprocess.run([sys.executable, "-c", APP], cwd=tmp_path, capture_output=True, text=True, check=True)

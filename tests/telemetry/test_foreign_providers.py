@@ -40,6 +40,7 @@ def fail(*args: object, **kwargs: object) -> NoReturn:
     raise RuntimeError("provider failure")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("owner", "method"),
     [

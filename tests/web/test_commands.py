@@ -79,6 +79,7 @@ def test_root_path_works_whether_or_not_the_proxy_strips_it(shell: Shell) -> Non
     assert dashboard.wait(60) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_printed_url_signs_the_user_in(shell: Shell) -> None:
     dashboard = shell.start("dashboard", "--app", "shop:runtime", "--port", "0")

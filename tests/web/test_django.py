@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = """
 import asyncio, django, httpx
 from django.conf import settings
@@ -60,6 +62,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_staff_login_works_alongside_tokens(tmp_path: Path) -> None:
     command = [sys.executable, "-c", SCRIPT]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
