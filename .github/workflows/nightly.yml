@@ -15,7 +15,7 @@ concurrency:
 jobs:
   all:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 240
     # scripts/newest needs root on Debian, and mount namespaces. --init reaps the processes that the tests orphan.
     container:
       image: python:3.11-bookworm
