@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 
 from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from tests.cli.conftest import Cli
@@ -15,13 +15,13 @@ from tests.cli.conftest import Cli
 def create_database(version: str | None, directory: Path) -> str:
     url = f"sqlite:///{directory}/old.db"
     if version is not None:
-        with create_engine(url).begin() as connection:
+        with create_engine(url, poolclass=NullPool).begin() as connection:
             upgrade(connection, version)
     return url
 
 
 def read_version(url: str) -> str | None:
-    with create_engine(url).connect() as connection:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
         return current_version(connection)
 
 

@@ -4,28 +4,45 @@ from __future__ import annotations
 
 import inspect
 import re
+import subprocess
+import sys
 from pathlib import Path
 from pydoc import locate
 from typing import get_origin
 
-import django
 import pytest
 
 import actorjobs as aj
 
-PAGES = (Path(__file__).parents[2] / "docs" / "reference").glob("*.md")
+ROOT = Path(__file__).parents[2]
+PAGES = (ROOT / "docs" / "reference").glob("*.md")
 NAMES = [name for page in PAGES for name in re.findall(r"^::: (\S+)", page.read_text(encoding="utf-8"), re.MULTILINE)]
+DJANGO_BACKEND = "actorjobs.integrations.django.backend.TaskBackend"
 
 
 def test_every_public_name_is_in_the_reference() -> None:
     assert {f"actorjobs.{name}" for name in aj.__all__} - set(NAMES) == set()
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [name for name in NAMES if name != DJANGO_BACKEND])
 def test_reference_entry_has_docstrings(name: str) -> None:
-    if name.startswith("actorjobs.integrations.django.backend") and django.VERSION < (6, 0):
-        pytest.skip("django.tasks requires Django 6 and Python 3.12")
+    check_docstrings(name)
+
+
+def test_django_backend_has_docstrings() -> None:
+    """Use a subprocess, because the import needs Django's settings and installs global hooks."""
+    code = f"""
+from django.conf import settings
+from {__name__} import check_docstrings
+settings.configure()
+check_docstrings({DJANGO_BACKEND!r})
+"""
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+
+
+def check_docstrings(name: str) -> None:
     target = locate(name)
+    assert target is not None
     if get_origin(target):
         return  # A type alias has no docstring at runtime.
     assert inspect.getdoc(target)
