@@ -3,7 +3,7 @@
 # To install other extras: --build-arg EXTRAS=mysql,uvloop
 ARG PYTHON=3.13
 FROM python:${PYTHON}-slim AS build
-ARG EXTRAS=postgres,rabbitmq,otel,uvloop
+ARG EXTRAS=postgres,otel,uvloop
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY actorjobs actorjobs

@@ -9,7 +9,7 @@ x-application: &application
     context: ..
     dockerfile: deploy/Dockerfile
     args:
-      EXTRAS: postgres,rabbitmq,otel,fastapi,dashboard,uvloop
+      EXTRAS: postgres,otel,fastapi,dashboard,uvloop
   image: actorjobs-example
   environment: &environment
     ACTORJOBS_STORE_URL: postgresql://actorjobs:${POSTGRES_PASSWORD:-only-for-trying}@postgres/actorjobs

@@ -1,14 +1,13 @@
 """Create the configured notifier or publisher.
 
-The RabbitMQ driver is optional, and a producer does not need the store, so both are
-imported on demand.
+A runtime without a broker does not need aio-pika, and a producer does not need the
+store, so both are imported on demand.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from types import ModuleType
 from typing import TYPE_CHECKING
 
 from actorjobs._jobs.options.spec import check_queue_name
@@ -23,25 +22,20 @@ if TYPE_CHECKING:
     from actorjobs._brokers.rabbitmq import Difference, JobPublisher
     from actorjobs._store.store import Store
 
-MISSING_DRIVER = "The RabbitMQ driver is not installed. Install actorjobs[rabbitmq]."
-UNSUPPORTED_BROKER = (
-    "Unsupported broker URL. Expected a RabbitMQ URL such as amqp://user:password@host:5672/vhost, "
-    "or 'embedded' for no broker."
-)
-
 
 class OpenTopology:
     """The RabbitMQ exchanges, queues, and bindings for a set of job queues.
 
-    The constructor raises `InvalidOption` if the driver is missing, or if the broker
-    URL or a queue name is invalid. Methods that connect raise `BrokerUnavailable` if
-    RabbitMQ is unreachable.
+    The constructor raises `InvalidOption` if the broker URL or a queue name is invalid.
+    Methods that connect raise `BrokerUnavailable` if RabbitMQ is unreachable.
     """
 
     def __init__(self, settings: Settings, queues: Sequence[str]) -> None:
+        from actorjobs._brokers import rabbitmq
+
         for queue in queues:
             check_queue_name(queue)
-        self._rabbitmq = _import_rabbitmq(settings)
+        self._rabbitmq = rabbitmq
         self._url = self._rabbitmq.parse_broker_url(settings.broker_url)
         self.queues = list(queues)
         self._topology = self._rabbitmq.Topology(settings.namespace)
@@ -76,34 +70,16 @@ class OpenTopology:
             return differences
 
 
-def _import_rabbitmq(settings: Settings) -> ModuleType:
-    """Import the RabbitMQ package.
-
-    Returns:
-        The imported package.
-
-    Raises:
-        InvalidOption: The driver is not installed.
-        ModuleNotFoundError: A module other than the driver is missing.
-    """
-    try:
-        from actorjobs._brokers import rabbitmq
-    except ModuleNotFoundError as error:
-        if error.name not in ("aio_pika", "aiormq", "pamqp"):
-            raise
-        raise InvalidOption(MISSING_DRIVER if settings.broker_url.startswith("amqp") else UNSUPPORTED_BROKER) from None
-    return rabbitmq
-
-
 def get_destination(settings: Settings) -> Destination:
     """Return the messaging destination for telemetry, using a cluster's first host.
 
     Raises:
-        InvalidOption: The broker URL is invalid, or the driver is not installed.
+        InvalidOption: The broker URL is invalid.
     """
     if settings.broker_url == EMBEDDED:
         return Destination(system=conventions.EMBEDDED, name=str)
-    rabbitmq = _import_rabbitmq(settings)
+    from actorjobs._brokers import rabbitmq
+
     host, port = rabbitmq.parse_broker_url(settings.broker_url).hosts[0]
     name = rabbitmq.Topology(settings.namespace).work_queue
     return Destination(system=conventions.RABBITMQ, name=name, host=host, port=port)
@@ -116,14 +92,13 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         The notifier.
 
     Raises:
-        InvalidOption: The broker URL is invalid, or the driver is not installed.
+        InvalidOption: The broker URL is invalid.
     """
     if settings.broker_url == EMBEDDED:
         from actorjobs._brokers.notifier import InProcessNotifier, Notifier
 
         notifier_type = InProcessNotifier if clock.is_virtual else Notifier
         return notifier_type(store=store, clock=clock, random=random)
-    _import_rabbitmq(settings)  # This reports a missing driver.
     from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 
     return RabbitNotifier(settings, store=store, clock=clock, random=random)
@@ -136,11 +111,10 @@ def new_job_publisher(settings: Settings) -> JobPublisher:
         The publisher.
 
     Raises:
-        InvalidOption: The broker URL is missing or invalid, or the driver is not
-            installed.
+        InvalidOption: The broker URL is missing or invalid.
     """
     if settings.broker_url == EMBEDDED:
         raise InvalidOption("A Producer requires RabbitMQ. Pass an amqp:// URL, or set ACTORJOBS_BROKER_URL.")
-    rabbitmq = _import_rabbitmq(settings)
-    publisher: JobPublisher = rabbitmq.JobPublisher(rabbitmq.parse_broker_url(settings.broker_url), settings.namespace)
-    return publisher
+    from actorjobs._brokers import rabbitmq
+
+    return rabbitmq.JobPublisher(rabbitmq.parse_broker_url(settings.broker_url), settings.namespace)

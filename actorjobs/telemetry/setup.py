@@ -40,7 +40,7 @@ _PROTOCOLS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_htt
 _INSTANCE_SUFFIX: Final = secrets.token_hex(4)
 """A random part of the instance ID, because containers can share a hostname and a PID."""
 
-MISSING_SDK: Final = "OTEL_* variables enable telemetry, but %s is not installed. Install actorjobs[otel]."
+MISSING_EXPORTER: Final = "OTEL_* variables enable telemetry, but %s is not installed. Install actorjobs[otel]."
 
 
 class Telemetry:
@@ -90,8 +90,8 @@ def configure(*, service_name: str = names.SCOPE, readers: Sequence[MetricReader
 
     A provider is installed only if an OTLP endpoint, an exporter or a metric reader is
     specified, no provider exists yet, and `OTEL_SDK_DISABLED` is not `true`. A missing
-    package, an unknown exporter or an invalid setting logs a warning instead of
-    raising, because a worker can run without telemetry.
+    exporter or an invalid setting logs a warning instead of raising, because a worker
+    can run without telemetry. The OTLP exporters require `actorjobs[otel]`.
 
     Exporters use threads, so call this function in each process after forking.
 
@@ -144,7 +144,7 @@ def _set_up(*steps: Callable[[], list[Callable[[], object]]]) -> Telemetry:
         try:
             shutdowns += step()
         except ModuleNotFoundError as error:
-            logger.warning(MISSING_SDK, error.name)
+            logger.warning(MISSING_EXPORTER, error.name)
             break
         except Exception as error:
             logger.warning("Failed to set up telemetry: %s: %s", type(error).__name__, error)

@@ -4,7 +4,7 @@ x-shop: &shop
     context: ..
     dockerfile: deploy/Dockerfile
     args:
-      EXTRAS: postgres,rabbitmq,otel,fastapi,dashboard,uvloop,demo
+      EXTRAS: postgres,otel,fastapi,dashboard,uvloop,demo
   volumes: ["${PWD}:/app:ro"]
   environment:
     BANK_URL: http://sandbox:9000

@@ -31,6 +31,19 @@ import actorjobs as aj
 def work() -> None: ...
 """
 
+EMBEDDED_WORKER = """
+import asyncio, os
+from actorjobs.telemetry.setup import configure
+
+async def main():
+    async with configure(), aj.Runtime(store=sys.argv[1], broker="embedded", jobs=[work]):
+        await (await work.dispatch()).result()
+
+for name in [name for name in os.environ if name.startswith("OTEL_")]:
+    del os.environ[name]
+asyncio.run(main())
+"""
+
 THREADS = """
 import pickle, threading
 from concurrent.futures import ThreadPoolExecutor
@@ -165,6 +178,10 @@ def test_package_and_pytest_plugin_import_no_libraries() -> None:
 @pytest.mark.slow
 def test_threads_can_load_different_names_at_once() -> None:
     assert find_imports(THREADS) >= LIBRARIES
+
+
+def test_worker_imports_neither_aio_pika_nor_the_telemetry_sdk_by_default(sqlite_url: str) -> None:
+    assert not find_imports(JOB + EMBEDDED_WORKER, sqlite_url) & {"aio_pika", "aiormq", "opentelemetry.sdk"}
 
 
 def find_cli_imports(*arguments: str, status: int = 0, **variables: str) -> set[str]:

@@ -120,9 +120,9 @@ def test_metric_reader_needs_no_exporter() -> None:
     assert is_sdk(report) == (False, True)
 
 
-@pytest.mark.parametrize("blocked", ["opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc.trace_exporter"])
 @pytest.mark.long
-def test_missing_extra_logs_one_line(blocked: str) -> None:
+def test_missing_extra_logs_one_line() -> None:
+    blocked = "opentelemetry.exporter.otlp.proto.grpc.trace_exporter"
     report = run_configure(f"sys.modules[{blocked!r}] = None", **ENDPOINT)
     assert not report["is_configured"]
     [line] = report["log"]
