@@ -38,6 +38,7 @@ from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory
 from actorjobs._support.clock import Clock, Duration, Timer
+from actorjobs._support.validation import Tenant
 
 __all__ = [
     "Accepted",
@@ -103,6 +104,7 @@ __all__ = [
     "StepState",
     "StreamEntry",
     "Supply",
+    "Tenant",
     "Timer",
     "Transaction",
     "Upcast",

@@ -21,7 +21,7 @@ from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
 from actorjobs._store.reports import AuditEntry
 from actorjobs._support.text import plural
-from actorjobs._support.validation import check_integer
+from actorjobs._support.validation import Tenant, check_integer, normalize_tenant
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.audit")
@@ -140,7 +140,13 @@ class Audit:
         return deleted
 
     async def record(
-        self, action: str, target: str, *, runs: int | None = None, reason: str | None = None, tenant: str | None = None
+        self,
+        action: str,
+        target: str,
+        *,
+        runs: int | None = None,
+        reason: str | None = None,
+        tenant: Tenant | None = None,
     ) -> None:
         """Write a custom audit entry for the current principal.
 
@@ -156,7 +162,8 @@ class Audit:
             StoreUnavailable: The entry could not be written.
         """
         check_text(action, "action", MAX_ACTION_LENGTH)
-        check_strings(target=target, reason=reason, tenant=tenant)
+        check_strings(target=target, reason=reason)
+        tenant = None if tenant is None else normalize_tenant(tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
         await self._writer.write(

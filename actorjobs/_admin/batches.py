@@ -41,6 +41,7 @@ from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
+from actorjobs._support.validation import Tenant
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -79,7 +80,7 @@ class Batches:
         *,
         key: str | None = None,
         outer: Batch | None = None,
-        tenant: str | None = None,
+        tenant: Tenant | None = None,
         then: Callbacks = None,
         catch: Callbacks = None,
         finally_: Callbacks = None,
@@ -93,9 +94,7 @@ class Batches:
         }
         if key is not None:
             check_text(key, "the batch key", max_length=255)
-        if tenant is not None:
-            check_tenant(tenant)
-        tenant = tenant or current_tenant()
+        tenant = current_tenant() if tenant is None else check_tenant(tenant)
         tenants = resolve_batch_tenants(tenant)
         handler = running_context() if key is None else None
         signature = ""

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias, TypedDict, cast
 from actorjobs._jobs.policy import Guard
 from actorjobs._model.run import ExactJobs, RunFilter, RunState, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
+from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
 
 MIN_RATE = 0.01
@@ -32,7 +33,7 @@ class Criteria(TypedDict, total=False):
         job: A job name, or a sequence of names. A name also matches the job's aliases,
             and a trailing `*` matches a prefix, as in `"mail*"`.
         queue: A queue name, or a sequence of names.
-        tenant: A tenant, or a sequence of tenants.
+        tenant: A tenant (a string, an integer, or a UUID), or a sequence of tenants.
         tag: A tag that the run must have.
         since: The earliest dispatch time, inclusive.
         until: The latest dispatch time, exclusive.
@@ -56,7 +57,7 @@ class Criteria(TypedDict, total=False):
     state: States
     job: str | Sequence[str] | None
     queue: str | Sequence[str] | None
-    tenant: str | Sequence[str] | None
+    tenant: Tenant | Sequence[Tenant] | None
     tag: str | None
     since: datetime | None
     until: datetime | None
@@ -106,8 +107,10 @@ def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
     """Normalize one name or an iterable of names to a tuple."""
     if value is None or isinstance(value, ExactJobs):
         return value
-    is_single = isinstance(value, str | bytes) or not hasattr(value, "__iter__")
-    names: tuple[Any, ...] = (value,) if is_single else tuple(value)
+    is_single = isinstance(value, str | int | bytes | bytearray) or not hasattr(value, "__iter__")
+    names: tuple[Any, ...] = (value,) if is_single else tuple(cast("Iterable[Any]", value))
+    if criterion == "tenant":
+        return tuple(map(normalize_tenant, names))
     for name in names:
         if not isinstance(name, str):
             raise InvalidOption(f"{criterion} must be a string or a sequence of strings, got {type(name).__name__}.")

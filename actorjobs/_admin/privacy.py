@@ -24,7 +24,7 @@ from actorjobs._model.run import Run, RunState
 from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.admin.privacy import PAGE_SIZE, DataLocation, Kind, Search
 from actorjobs._support.sequences import batched
-from actorjobs._support.validation import check_number
+from actorjobs._support.validation import Tenant, check_number
 from actorjobs.errors import ContextMissing, InvalidOption, RunNotFound
 
 WAIT_SECONDS: Final = 30.0
@@ -88,7 +88,7 @@ class Privacy:
         self._guard = services.guard
         self._events = services.events
 
-    async def find(self, *where: str, tenant: str | None = None) -> PersonalData:
+    async def find(self, *where: str, tenant: Tenant | None = None) -> PersonalData:
         """Find the records that contain a data subject's data.
 
         Args:
@@ -107,7 +107,7 @@ class Privacy:
         return PersonalData(locations=list(search.locations.values()), similar=list(search.similar.values()))
 
     async def export(
-        self, *where: str, tenant: str | None = None, reason: str | None = None
+        self, *where: str, tenant: Tenant | None = None, reason: str | None = None
     ) -> AsyncIterator[dict[str, Any]]:
         """Export a data subject's data, and record the export in the audit log.
 
@@ -145,7 +145,7 @@ class Privacy:
         self,
         *where: str,
         confirm: bool = False,
-        tenant: str | None = None,
+        tenant: Tenant | None = None,
         reason: str | None = None,
         wait: float = WAIT_SECONDS,
     ) -> PersonalData:
@@ -217,14 +217,14 @@ class Privacy:
         )
 
     async def _search(
-        self, subject: DataSubject, tenant: str | None, action: Action, subject_runs: set[str] | None = None
+        self, subject: DataSubject, tenant: Tenant | None, action: Action, subject_runs: set[str] | None = None
     ) -> Search:
         search = Search(
             subject=subject, tenant=None if tenant is None else check_tenant(tenant), subject_runs=subject_runs or set()
         )
         actions: set[Action] = {"read", action}
         for required in actions:
-            await self._guard.require(required, tenant=tenant)
+            await self._guard.require(required, tenant=search.tenant)
         await self._store.privacy.search(search)
         # A job that performs the erasure must not cancel itself.
         with suppress(ContextMissing):

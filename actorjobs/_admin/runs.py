@@ -53,7 +53,7 @@ from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._support.clock import seconds
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
-from actorjobs._support.validation import check_integer, check_number
+from actorjobs._support.validation import Tenant, check_integer, check_number
 from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
@@ -1067,7 +1067,7 @@ class Runs:
         state: States = None,
         job: str | Sequence[str] | None = None,
         queue: str | Sequence[str] | None = None,
-        tenant: str | Sequence[str] | None = None,
+        tenant: Tenant | Sequence[Tenant] | None = None,
         since: datetime | None = None,
         on_skipped: Callable[[int], object] = lambda count: None,
     ) -> AsyncIterator[Change]:

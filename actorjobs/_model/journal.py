@@ -17,6 +17,7 @@ import orjson
 
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
+from actorjobs._support.validation import normalize_tenant, set_fields
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
@@ -296,6 +297,10 @@ class RunKey:
     key: str
     tenant: str | None = None
     queue: str = "default"
+
+    def __post_init__(self) -> None:
+        if self.tenant is not None:
+            set_fields(self, tenant=normalize_tenant(self.tenant))
 
 
 class Position(Protocol):

@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 from random import Random
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
-from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_serializer
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_serializer, field_validator
 
 from actorjobs._support import platform
 from actorjobs._support.frozen import frozen
+from actorjobs._support.validation import normalize_tenant
 
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that is blocked by its dependencies (see `After`)."""
@@ -528,6 +529,28 @@ class Envelope(BaseModel):
     def trace_id(self) -> str | None:
         """The trace ID as 32 hexadecimal digits, or `None` without a `traceparent`."""
         return parse_trace_id(self.traceparent)
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Copy the envelope.
+
+        Args:
+            update: The fields to replace. A `tenant` is converted to a string.
+            deep: Whether to also copy nested values, such as the payload.
+
+        Returns:
+            The new envelope.
+
+        Raises:
+            InvalidOption: The tenant is not a string, an integer, or a UUID.
+        """
+        if update and update.get("tenant") is not None:  # Pydantic does not run validators on a copy.
+            update = {**update, "tenant": normalize_tenant(update["tenant"])}
+        return super().model_copy(update=update, deep=deep)
+
+    @field_validator("tenant", mode="before")
+    @classmethod
+    def _normalize_tenant(cls, tenant: object) -> str | None:
+        return None if tenant is None else normalize_tenant(tenant)
 
     @field_serializer("unique", when_used="json")
     def _serialize_unique(self, unique: dict[str, Any] | None) -> dict[str, Any] | None:

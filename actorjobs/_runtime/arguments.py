@@ -6,7 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Envelope
-from actorjobs.errors import InvalidOption, describe
+from actorjobs._support.validation import Tenant, normalize_tenant
+from actorjobs.errors import InvalidOption
 
 
 def check_envelope_list(envelopes: object) -> None:
@@ -23,14 +24,11 @@ def check_list(name: str, value: object) -> None:
         )
 
 
-def check_names(name: str, value: Collection[object]) -> None:
-    """Require a collection of strings, rejecting a bare string."""
-    expected = f"Expected {name} to be a collection of strings, such as {{'acme'}}"
-    if isinstance(value, str):
-        raise InvalidOption(f"{expected}, got a single string.")
-    for item in value:
-        if not isinstance(item, str):
-            raise InvalidOption(f"{expected}, got one that contains {describe(item)}.")
+def check_tenants(name: str, value: Collection[object]) -> frozenset[str]:
+    """Normalize a collection of tenants, rejecting a single tenant."""
+    if isinstance(value, Tenant | bytes):
+        raise InvalidOption(f"Expected {name} to be a collection of tenants, such as {{'acme'}}, got a single value.")
+    return frozenset(normalize_tenant(item, f"each item of {name}") for item in value)
 
 
 def check_mapping(name: str, value: object) -> None:

@@ -44,7 +44,7 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, check_context
-from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_names, check_schedules
+from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_schedules, check_tenants
 from actorjobs._runtime.notebook import close_orphaned_runtimes
 from actorjobs._runtime.opening import RetryingOpener
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
@@ -55,6 +55,7 @@ from actorjobs._support.framework_hooks import runtime_openers
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._support.text import plural
 from actorjobs._support.url_source import load_urls, parse_url_argument
+from actorjobs._support.validation import Tenant
 from actorjobs._tasks import how_to_open, run_on_loop
 from actorjobs.config import Settings, load_settings
 from actorjobs.errors import InvalidOption, NoRuntime, StoreUnavailable, describe
@@ -141,7 +142,7 @@ class Runtime(DispatchMixin, Dispatcher):
         clock: Clock | None = None,
         random: Random | None = None,
         meter_provider: MeterProvider | None = None,
-        metric_tenants: Collection[str] = (),
+        metric_tenants: Collection[Tenant] = (),
     ) -> None:
         """Configure a runtime without opening it.
 
@@ -217,7 +218,6 @@ class Runtime(DispatchMixin, Dispatcher):
         if context is not None:
             check_context(context)
         check_schedules(schedules)
-        check_names("metric_tenants", metric_tenants)
         if not isinstance(encryption, Keys | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise InvalidOption(
                 "Expected encryption to be a Keys instance, such as Keys(new_key, old_key), "
@@ -235,7 +235,7 @@ class Runtime(DispatchMixin, Dispatcher):
             guard=Guard(policy),
             hooks=hooks,
             meter_provider=meter_provider,
-            metric_tenants=frozenset(metric_tenants),
+            metric_tenants=check_tenants("metric_tenants", metric_tenants),
             tracer_provider=tracer_provider,
             app=context,
             schedules=tuple(schedules),
@@ -258,6 +258,13 @@ class Runtime(DispatchMixin, Dispatcher):
             self._registry.reopen()
 
     # Opening and closing
+
+    if not TYPE_CHECKING:  # Type checkers would accept any misspelled name if they saw `__getattr__`.
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "get_run":
+                raise AttributeError("Runtime has no get_run() method. Call `await runtime.runs.get(run_id)`.")
+            return object.__getattribute__(self, name)  # Raise the original error, which may come from a property.
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -525,7 +532,7 @@ class Runtime(DispatchMixin, Dispatcher):
         name: str,
         *,
         key: str | None = None,
-        tenant: str | None = None,
+        tenant: Tenant | None = None,
         then: Callbacks = None,
         catch: Callbacks = None,
         finally_: Callbacks = None,

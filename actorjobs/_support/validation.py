@@ -1,4 +1,4 @@
-"""Validate user-supplied numbers and choices. For durations, see `clock.seconds`.
+"""Validate user-supplied values. For durations, see `clock.seconds`.
 
 Each check returns the value to use or raises `InvalidOption`. Its `name` argument is an
 option name or a lowercase noun phrase. Messages show numbers but never strings, which
@@ -7,11 +7,31 @@ may be secrets.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, cast, get_args
+from collections.abc import Callable, Iterable
+from functools import wraps
+from typing import Any, TypeAlias, TypeVar, cast, get_args
+from uuid import UUID
 
 from actorjobs._support.clock import is_between
 from actorjobs.errors import InvalidOption, describe
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+Tenant: TypeAlias = str | int | UUID
+"""A tenant's name or ID. It is converted to a string, so `42` is the same as `"42"`."""
+
+
+def normalize_tenant(value: object, name: str = "tenant") -> str:
+    """Convert a `Tenant` to a plain string, using the value of an enum member."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int) and not isinstance(value, bool):
+        return str(int(value))
+    if isinstance(value, UUID):
+        return str(value)
+    raise InvalidOption(
+        f"Expected {name} to be a string, an integer, or a UUID, got {describe(value)}. Pass the tenant's ID or name."
+    )
 
 
 def check_number(value: object, name: str, *, low: float, high: float) -> float:
@@ -55,6 +75,24 @@ def check_fields(option: str, referenced: Iterable[str], available: Iterable[str
             f"{option} refers to an unknown field {min(unknown)!r}. "
             f"Available fields: {', '.join(sorted(available)) or 'none'}."
         )
+
+
+def with_usage(usage: str) -> Callable[[F], F]:
+    """Append `usage` to the `TypeError` for a call that does not match the signature."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return function(*args, **kwargs)
+            except TypeError as error:
+                if error.__traceback__ and error.__traceback__.tb_next:  # The function's body raised the error.
+                    raise
+                raise TypeError(f"{error}. {usage}") from None
+
+        return cast("F", call)
+
+    return decorate
 
 
 def set_fields(target: object, **fields: object) -> None:

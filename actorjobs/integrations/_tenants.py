@@ -7,11 +7,14 @@ from inspect import isawaitable
 from typing import TypeVar
 
 from actorjobs._jobs.options.spec import check_tenant
+from actorjobs._support.validation import Tenant
 
 R = TypeVar("R")
 
-Resolve = Callable[[R], str | Awaitable[str | None] | None]
-"""A function that returns a request's tenant, or `None`.
+RESOLVE_USAGE = "Pass `resolve=lambda request: ...`, a function that returns the authenticated user's tenant."
+
+Resolve = Callable[[R], Tenant | Awaitable[Tenant | None] | None]
+"""A function that returns a request's tenant (a string, an integer, or a UUID), or `None`.
 
 It runs on the event loop, so use `async def` if it performs I/O.
 """

@@ -45,10 +45,10 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
     An invalid tenant name results in a 400 response.
 
     Args:
-        dependency: A FastAPI dependency that returns the tenant name or `None`.
+        dependency: A FastAPI dependency that returns a `Tenant` or `None`.
 
     Returns:
-        A dependency that sets the tenant and yields its name.
+        A dependency that sets the tenant and yields it as a string.
     """
 
     async def within(name: Any = Depends(dependency)) -> AsyncGenerator[str | None]:

@@ -23,6 +23,7 @@ from typing import Any
 
 from actorjobs._jobs.context import get_internals
 from actorjobs._support.framework_hooks import runtime_openers
+from actorjobs._support.validation import Tenant
 
 try:
     from flask import Flask, Request, current_app, has_app_context, request
@@ -73,7 +74,7 @@ class ActorJobs:
     """
 
     def __init__(
-        self, runtime: Runtime, app: Flask | None = None, *, tenant: Callable[[Request], str | None] | None = None
+        self, runtime: Runtime, app: Flask | None = None, *, tenant: Callable[[Request], Tenant | None] | None = None
     ) -> None:
         """Create the extension without opening the runtime.
 

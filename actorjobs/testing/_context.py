@@ -25,6 +25,7 @@ from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
 from actorjobs._runtime.inline.perform import LocalBackend
+from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs.testing._journal import StrictJournal
 from actorjobs.testing._recording import RecordingDispatcher
 
@@ -63,7 +64,7 @@ class FakeFields(TypedDict, total=False):
     attempt: int
     failures: int
     max_attempts: int
-    tenant: str | None
+    tenant: Tenant | None
     traceparent: str | None
     deadline: datetime | None
     idempotency_key: str | None
@@ -90,6 +91,7 @@ class FakeContext(DurableContext[C]):
         if unknown:
             raise TypeError(f"fake_context() got unexpected keyword arguments: {', '.join(sorted(unknown))}.")
         state = fields.get("state")
+        tenant = fields.get("tenant")
         run_id = fields.get("run_id") or new_id()
         self._local_backend = LocalBackend()
         super().__init__(
@@ -99,7 +101,7 @@ class FakeContext(DurableContext[C]):
             attempt=fields.get("attempt", 1),
             failures=fields.get("failures", 0),
             max_attempts=fields.get("max_attempts", 5),
-            tenant=fields.get("tenant"),
+            tenant=None if tenant is None else normalize_tenant(tenant),
             traceparent=fields.get("traceparent") or new_traceparent(),
             deadline=fields.get("deadline"),
             app=app,

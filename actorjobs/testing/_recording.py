@@ -17,6 +17,7 @@ from actorjobs._model.run import (
 )
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.text import plural
+from actorjobs._support.validation import normalize_tenant
 from actorjobs.errors import (
     InvalidOption,
 )
@@ -103,7 +104,7 @@ class RecordingDispatcher(BaseDispatcher):
             times: The exact number of matching dispatches. By default, at least one is
                 required.
             **options: Expected values of `Envelope` fields, such as `queue` or `delay`.
-                A `timedelta` is compared as seconds.
+                A `timedelta` is compared as seconds, and a `tenant` as a string.
 
         Returns:
             The first matching dispatch, or a placeholder if `times` is 0.
@@ -112,6 +113,8 @@ class RecordingDispatcher(BaseDispatcher):
             AssertionError: The number of matching dispatches is wrong. If none match,
                 the message includes a diff against the job's last dispatch.
         """
+        if options.get("tenant") is not None:
+            options["tenant"] = normalize_tenant(options["tenant"])
         matches = [dispatch for dispatch in self.of(job) if _matches(dispatch.envelope, payload, options)]
         expected = f"{_job_name(job)!r}" + (f" with {payload!r}" if payload is not None else "")
         expected += f" and {options!r}" if options else ""

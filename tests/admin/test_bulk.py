@@ -263,7 +263,7 @@ async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
         ({"job": "x", "rate": "2"}, "rate"),
         ({"job": "x", "limit": 0}, "limit"),
         ({"job": ["x", "*"]}, "would match every run"),
-        ({"tenant": [None]}, "tenant must be a string or a sequence"),
+        ({"tenant": [None]}, "Expected tenant to be a string, an integer, or a UUID"),
         ({"job": "x", "limit": 1.5}, "limit"),
         ({"job": "x", "dry_run": 1}, "dry_run must be True or False"),
         ({"job": "x", "dry_run": None}, "dry_run must be True or False"),

@@ -19,6 +19,7 @@ from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._support import platform
 from actorjobs._support.lifetime import ExpiringVar, Lifetime, current_lifetime, find_ended_lifetime
+from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
 
@@ -151,7 +152,7 @@ def current_tenant() -> str | None:
 
 
 @contextmanager
-def tenant(name: str | None) -> Generator[None]:
+def tenant(name: Tenant | None) -> Generator[None]:
     """Set the current tenant for the duration of a `with` block.
 
     Runs dispatched inside the block belong to the tenant, and the runtime's `Policy`
@@ -159,8 +160,11 @@ def tenant(name: str | None) -> Generator[None]:
     is a context variable, so tasks started inside the block inherit it.
 
     Args:
-        name: The tenant, or `None` to clear it. A dispatch requires the name to have 1
-            to 128 characters.
+        name: The tenant, or `None` to clear it. An integer or a UUID is converted to a
+            string. A dispatch requires the name to have 1 to 128 characters.
+
+    Raises:
+        InvalidOption: The tenant is not a string, an integer, or a UUID.
 
     Example:
         ```python
@@ -168,7 +172,7 @@ def tenant(name: str | None) -> Generator[None]:
             await send_welcome.dispatch(42)
         ```
     """
-    with _tenant.bind(name):
+    with _tenant.bind(None if name is None else normalize_tenant(name)):
         yield
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 from actorjobs._jobs.options.isolation import Isolation, Process, check_isolation
 from actorjobs._jobs.options.limits import By, Limit, check_by, check_limits
 from actorjobs._jobs.options.spec import check_job_name, check_tenant
-from actorjobs._support.validation import check_integer, check_number, set_fields
+from actorjobs._support.validation import Tenant, check_integer, check_number, normalize_tenant, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 DEFAULT_CONCURRENCY: Final = 10
@@ -136,9 +136,9 @@ class Queue:
     actor: type[Actor] | None = None
     limit: Limit | Sequence[Limit] | None = None
     fair_by: By | None = None
-    weights: Mapping[str, float] = field(default_factory=dict[str, float])
+    weights: Mapping[Any, float] = field(default_factory=dict[Any, float])
     external_jobs: Collection[str] | None = None
-    external_tenants: Collection[str | None] | None = None
+    external_tenants: Collection[Tenant | None] | None = None
     isolation: Isolation | None = None
 
     def __post_init__(self) -> None:
@@ -162,6 +162,9 @@ class Queue:
             raise InvalidOption("weights= must map fairness keys to numbers, as in weights={'acme': 3}.")
         for weight in self.weights.values():
             check_number(weight, "a weight", low=0.01, high=1000)
+        if self.fair_by in ("tenant", ("tenant",)):
+            weights = {normalize_tenant(key, "each key of weights"): weight for key, weight in self.weights.items()}
+            set_fields(self, weights=weights)
 
     @property
     def process(self) -> Process | None:

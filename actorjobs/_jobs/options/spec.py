@@ -24,7 +24,7 @@ from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction, check_transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean
-from actorjobs._support.validation import check_choice, check_integer
+from actorjobs._support.validation import Tenant, check_choice, check_integer, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
 
 DEFAULT_QUEUE: Final = "default"
@@ -37,6 +37,16 @@ _TEN_YEARS: Final = 10 * 365 * 86400.0
 _YEARS: Final = range(1970, 9999)
 _MAX_TAGS: Final = 20
 _MAX_DEPENDENCIES: Final = 1000
+
+SCHEDULE_HINT: Final = (
+    "To run a job periodically, use a Schedule, as in "
+    "Runtime(schedules=[Schedule('reports:daily', job=build_report, cron='0 8 * * *')])."
+)
+_OPTION_HINTS: Final = {
+    "backoff": "Set it on the retry policy, as in retry=Retry(backoff=Fixed(0.5)).",
+    "cron": SCHEDULE_HINT,
+    "every": SCHEDULE_HINT,
+}
 
 FailedKey: TypeAlias = Literal["new", "return"]
 """The behavior when an idempotency key belongs to a failed run. See `on_failed_key`."""
@@ -83,8 +93,8 @@ def check_queue_name(value: object, _option: str = "queue") -> str:
 
 
 def check_tenant(value: object, name: str = "tenant") -> str:
-    """Validate a tenant name."""
-    return check_text(value, name, max_length=128)
+    """Normalize a tenant and check that it can be stored."""
+    return check_text(normalize_tenant(value, name), name, max_length=128)
 
 
 def check_version(value: object, name: str = "version") -> int:
@@ -384,8 +394,11 @@ class EnvelopeOptions(_SharedOptions, total=False):
     `"return"` if that run has recorded durable steps, which a new run would repeat, and
     `"new"` otherwise. If that run may have compensated, `"new"` raises `RunStateConflict`.
     """
-    tenant: Annotated[str | None, check_tenant]
-    """The run's tenant, 1 to 128 characters. Defaults to `current_tenant()`."""
+    tenant: Annotated[Tenant | None, check_tenant]
+    """The run's tenant. Defaults to `current_tenant()`.
+
+    Pass a string of 1 to 128 characters, an integer, or a UUID. It is stored as a string.
+    """
     meta: Annotated[Mapping[str, Any] | None, _check_meta]
     """A JSON object of up to 16 KiB that the handler can read as `ctx.meta`."""
 
@@ -445,6 +458,8 @@ def check_options(
 
 
 def _unknown_option_message(name: str, checks: Checks) -> str:
+    if name in _OPTION_HINTS:
+        return f"Unknown option {name!r}. {_OPTION_HINTS[name]}"
     hint = did_you_mean(name, checks) or f" Valid options: {', '.join(sorted(checks))}."
     return f"Unknown option {name[:40]!a}.{hint}"
 

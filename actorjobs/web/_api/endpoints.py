@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, cast
 
 import orjson
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, BeforeValidator, Field, ValidationError
 from starlette.responses import Response
 
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
@@ -21,6 +21,7 @@ from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
+from actorjobs._support.validation import normalize_tenant
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
@@ -54,7 +55,7 @@ class DispatchBody(Body):
     delay: float | None = Field(None, ge=0, description="The number of seconds until the run is due.")
     priority: int | None = Field(None, ge=0, le=9)
     tags: list[str] | None = None
-    tenant: str | None = None
+    tenant: Annotated[str, BeforeValidator(normalize_tenant, json_schema_input_type=str | int)] | None = None
 
 
 class RunActionBody(Body):

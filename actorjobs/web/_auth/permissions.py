@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 from starlette.requests import Request
 
+from actorjobs._support.validation import Tenant
 from actorjobs.errors import InvalidOption, PolicyDenied
 from actorjobs.web._auth.scope import DIMENSIONS, Scope
 
@@ -86,7 +87,7 @@ class User:
         permissions: Collection[Permission] | None = None,
         queues: Collection[str] | None = None,
         jobs: Collection[str] | None = None,
-        tenants: Collection[str] | None = None,
+        tenants: Collection[Tenant] | None = None,
     ) -> None:
         """Create a user.
 
@@ -100,7 +101,7 @@ class User:
             permissions: The permissions to grant in addition to those of the role.
             queues: Limit the user to runs in these queues.
             jobs: Limit the user to runs of these jobs.
-            tenants: Limit the user to runs of these tenants.
+            tenants: Limit the user to runs of these tenants (strings, integers, or UUIDs).
 
         Raises:
             InvalidOption: The name is empty, the role or a permission is unknown, or a

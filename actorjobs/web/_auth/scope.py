@@ -10,6 +10,7 @@ from actorjobs._admin.filters import select_jobs
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._jobs.policy import Target
 from actorjobs._model.run import Envelope, as_names
+from actorjobs._support.validation import normalize_tenant
 from actorjobs.errors import InvalidOption, PolicyDenied
 
 DIMENSIONS: Final = ("queues", "jobs", "tenants")
@@ -57,6 +58,8 @@ class Scope:
         Raises:
             InvalidOption: A value has the wrong type, or a name is empty or ends in `*`.
         """
+        if isinstance(dimensions.get("tenants"), list | tuple | set | frozenset):
+            dimensions["tenants"] = {normalize_tenant(item, "each item of tenants") for item in dimensions["tenants"]}
         for dimension, names in dimensions.items():
             is_collection = isinstance(names, list | tuple | set | frozenset)
             if names is not None and not (

@@ -424,5 +424,5 @@ async def test_slow_and_failing_observers_do_not_block_metrics(
 
 
 async def test_metric_tenants_rejects_a_single_string(make_runtime: MakeRuntime) -> None:
-    with pytest.raises(aj.InvalidOption, match="Expected metric_tenants to be a collection of strings"):
+    with pytest.raises(aj.InvalidOption, match="Expected metric_tenants to be a collection of tenants"):
         make_runtime(work, metric_tenants="acme")

@@ -152,7 +152,7 @@ def test_rejects_invalid_idempotency_key(value: Any, message: str) -> None:
     assert message in error_message(idempotency_key=value)
 
 
-@pytest.mark.parametrize("value", ["", SECRET * 10, "t" * 129, "a\x00", "a\r", "\ud800", 5, b"t", object()])
+@pytest.mark.parametrize("value", ["", SECRET * 10, "t" * 129, "a\x00", "a\r", "\ud800", 5.0, b"t", object()])
 def test_rejects_invalid_tenant(value: Any) -> None:
     assert error_message(tenant=value).startswith("Expected tenant to ")
 
