@@ -11,6 +11,7 @@ job's own `TypeCodec` has already accepted.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -371,9 +372,21 @@ def _build_adapter(annotation: Any, what: str) -> TypeAdapter[Any]:
         if not adapter.pydantic_complete:
             adapter.rebuild(raise_errors=True)
     except Exception as failure:  # Pydantic has several error classes, and a type may build its own schema.
-        reason = (str(failure) or type(failure).__name__).splitlines()[0]
+        reason = _explain_schema_error(failure)
         raise InvalidOption(f"Cannot serialize the type declared for {what} as JSON: {reason}") from None
     return adapter
+
+
+def _explain_schema_error(failure: Exception) -> str:
+    """Summarize the error, replacing Pydantic's advice, which does not work for JSON."""
+    reason = (str(failure) or type(failure).__name__).splitlines()[0]
+    unsupported = re.search(r"schema for (?:<class ')?(.+?)(?:'>)?\. Set `arbitrary_types_allowed", reason)
+    if unsupported is None:
+        return reason
+    return (
+        f"{unsupported[1]} is not supported. For an ORM object, pass its ID instead, as in `user_id: int`, and load "
+        "the object where you need it. For other data, use a Pydantic model or a dataclass."
+    )
 
 
 def _secret_names(adapter: TypeAdapter[Any], what: str) -> frozenset[str]:

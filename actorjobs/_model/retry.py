@@ -396,7 +396,8 @@ def _retry_after(error: BaseException) -> float:
 def _check_backoff(value: object) -> Backoff:
     if not isinstance(value, Fixed | Exponential | Custom):
         raise InvalidOption(
-            f"Expected backoff to be Fixed(...), Exponential(...) or Custom(...), got {describe(value)}."
+            f"Expected backoff to be Fixed(...), Exponential(...) or Custom(...), got {describe(value)}. "
+            "For a constant delay, pass the seconds to Fixed, as in backoff=Fixed(0.5)."
         )
     return value
 

@@ -22,8 +22,9 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
+from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import Resolve, resolve_tenant
+from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
@@ -70,14 +71,15 @@ async def trace_middleware(request: web.Request, handler: Handler) -> web.Stream
         return await handler(request)
 
 
+@with_usage(RESOLVE_USAGE)
 def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
     """Create a middleware that sets the current tenant for each request.
 
     An invalid tenant name results in a 400 response.
 
     Args:
-        resolve: A sync or async function that takes the request and returns the tenant
-            name or `None`. It may raise aiohttp's HTTP exceptions.
+        resolve: A sync or async function that takes the request and returns a `Tenant`
+            or `None`. It may raise aiohttp's HTTP exceptions.
 
     Returns:
         The middleware.

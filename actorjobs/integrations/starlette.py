@@ -29,8 +29,9 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
+from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import Resolve, resolve_tenant
+from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
@@ -105,9 +106,10 @@ class TenantMiddleware:
     Args:
         app: The ASGI application to wrap.
         resolve: A sync or async function that takes the `HTTPConnection` and returns
-            the tenant name or `None`. It may raise Starlette's `HTTPException`.
+            a `Tenant` or `None`. It may raise Starlette's `HTTPException`.
     """
 
+    @with_usage(RESOLVE_USAGE)
     def __init__(self, app: ASGIApp, resolve: Resolve[HTTPConnection]) -> None:
         self._app = app
         self._resolve = resolve

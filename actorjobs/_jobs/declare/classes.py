@@ -43,6 +43,7 @@ from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     JOB_CHECKS,
+    SCHEDULE_HINT,
     EnvelopeOptions,
     OnLeaseLoss,
     Options,
@@ -148,6 +149,8 @@ class Job(Generic[P, R, C]):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Validate the subclass and create its definition."""
+        with prefix_errors(cls.__name__):
+            _reject_cron(cls, kwargs)
         super().__init_subclass__(**kwargs)
         caller = inspect.currentframe()
         local_names = caller.f_back.f_locals if caller and caller.f_back else {}
@@ -517,6 +520,15 @@ def _dispatchable(
         if field.init and field.name not in values and field.default_factory is not dataclasses.MISSING:
             values[field.name] = field.default_factory()
     return Dispatchable(definition, constructor_args=constructor.bind(*args, **values)[0])
+
+
+def _reject_cron(cls: type, keywords: Mapping[str, Any]) -> None:
+    """Reject `cron` as an option. An annotated attribute belongs to the application."""
+    is_option = isinstance(vars(cls).get("cron"), str) and not any(
+        "cron" in get_annotations(owner) for owner in cls.__mro__
+    )
+    if is_option or "cron" in keywords:
+        raise InvalidOption(f"Unknown option 'cron'. {SCHEDULE_HINT}")
 
 
 def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:

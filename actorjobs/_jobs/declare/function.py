@@ -17,6 +17,7 @@ from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchab
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._support.validation import with_usage
 
 Call = ParamSpec("Call")
 Returned = TypeVar("Returned")
@@ -194,6 +195,7 @@ def job(name: str, *, chunk: None = None, **options: Unpack[JobOptions]) -> JobD
 def job(name: str, *, chunk: Chunk, **options: Unpack[JobOptions]) -> ChunkDecorator: ...
 
 
+@with_usage("Pass the name and then any options by keyword, as in @job('category:action', retries=3).")
 def job(name: str, *, chunk: Chunk | None = None, **options: Unpack[JobOptions]) -> JobDecorator | ChunkDecorator:
     """Turn the decorated function into a job.
 

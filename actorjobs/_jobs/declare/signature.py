@@ -23,7 +23,7 @@ HAS_INJECTION: Final = "__actorjobs_inject__"
 _CONTEXT_ANNOTATION: Final = re.compile(r"""["']?(\w+\.)*(?P<kind>Job|Durable)Context(\[.*)?["']?""")
 _SIGNATURE_HINT: Final = (
     "A handler takes either one Pydantic model, as in (payload), (payload, ctx), or (ctx, payload), "
-    "or plain parameters with an optional ctx: JobContext first."
+    "or plain parameters with an optional context first, as in (ctx: JobContext, user_id: int)."
 )
 
 
