@@ -24,7 +24,8 @@ from actorjobs._engine.extensions import ClaimStrategy, Performer
 from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, Fetcher, Load
 from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.services import Services
-from actorjobs._jobs.options.queue import Actor, Queue
+from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.claims import Claim, ClaimDue, Settlement, release_claim
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import CancelReason, RunState

@@ -13,9 +13,10 @@ from actorjobs._imports import import_object
 from actorjobs._isolation.import_names import locate_main_script, require_import_name
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.queue import Actor, Queue
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._support import platform
 from actorjobs._support.framework_hooks import first_imports
 from actorjobs.errors import InvalidOption

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, cast, overload
 from typing_extensions import ParamSpec, TypeVar, Unpack
 
 from actorjobs import _codec as codec
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
@@ -31,7 +32,6 @@ from actorjobs._jobs.dispatch.request import (
 )
 from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
-from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY

@@ -29,12 +29,13 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.observers import Observers
 from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.logs import KeepLogs
 from actorjobs._jobs.middleware import Hooks
-from actorjobs._jobs.options.queue import Actor, Queue
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Observation, RunState

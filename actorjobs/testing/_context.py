@@ -13,13 +13,13 @@ from typing import Any, TypedDict, TypeVar, overload
 from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.context import C, ContextInternals, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
-from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.journal import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent

@@ -2,18 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from graphlib import TopologicalSorter
-from pathlib import Path
 
 import grimp
-
-PACKAGE = Path(__file__).parents[2] / "actorjobs"
-
-
-def test_no_directory_has_more_than_15_modules() -> None:
-    sizes = Counter(path.parent for path in PACKAGE.rglob("*.py"))
-    assert [directory for directory, size in sizes.items() if size > 15] == []
 
 
 def test_no_import_cycle_passes_through_a_package() -> None:

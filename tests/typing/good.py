@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Generic, assert_type
 from pydantic import BaseModel, Field, RootModel
 from typing_extensions import TypeVar
 
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.context import JobContext, current_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.discovery import get_definition
@@ -18,7 +19,7 @@ from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.queue import Actor, Queue
+from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.retry import Custom, Exponential, Fixed, Retry
 from actorjobs._model.run import Envelope, HistoryEntry, Run

@@ -36,6 +36,7 @@ from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message, from_json
 from actorjobs._isolation.process_state import restore_environment
 from actorjobs._isolation.protocol import decode_retry, encode_result_message
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.chunks import ChunkContext, Payloads
 from actorjobs._jobs.context import JobContext, Signal, get_internals
 from actorjobs._jobs.declare.discovery import get_definition
@@ -45,7 +46,6 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
-from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult

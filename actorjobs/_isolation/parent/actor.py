@@ -12,7 +12,7 @@ from actorjobs._isolation.bootstrap import get_actor_path
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.parent.process import ChildProcess
 from actorjobs._isolation.request_handler import RequestHandler
-from actorjobs._jobs.options.queue import Actor
+from actorjobs._jobs.actor import Actor
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome
 

@@ -21,10 +21,10 @@ from actorjobs._isolation.parent.actor import ActorProxy
 from actorjobs._isolation.parent.process import SHUTDOWN_TIMEOUT, ChildKind, ChildProcess, Fork
 from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.queue import Actor
 from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
