@@ -65,6 +65,7 @@ def test_description_has_no_relative_links(packages: tuple[Path, Path]) -> None:
     with zipfile.ZipFile(packages[1]) as archive:
         metadata = archive.read(f"actorjobs-{__version__}.dist-info/METADATA").decode()
     assert "`pip install actorjobs`" in metadata
+    assert "pip install 'actorjobs[" in metadata
     assert metadata.count("](") == metadata.count("](https://")
 
 
