@@ -3,11 +3,13 @@
 Queue arguments are immutable, so changing one requires a new version in the name
 prefix.
 
-Delays use a ladder of queues, each with a fixed TTL, so that no message is stuck behind
-a message with a longer delay. The routing key encodes the delay in binary, in units of
-100 ms. A notification waits in one queue for each set bit, and exchange-to-exchange
-bindings skip the unset bits. It arrives up to 200 ms early, and the worker then gets
-the exact due time from the store.
+Retries and delayed runs wait in a ladder of queues, each with a fixed TTL, so that no
+message is stuck behind a message with a longer delay. When a message expires, the
+queue's dead-letter exchange routes it down the ladder, and finally to its work queue.
+
+The routing key encodes the delay in binary, in units of 100 ms. A notification waits in
+one queue for each set bit, and exchange-to-exchange bindings skip the unset bits. It
+arrives up to 200 ms early, and the worker then gets the exact due time from the store.
 """
 
 from __future__ import annotations
