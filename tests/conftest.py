@@ -1,7 +1,7 @@
 """Shared fixtures, and the markers that sort tests into tiers.
 
     default   -m "not (slow or server or long)"    needs only Python
-    slow      -m "slow and not (server or long)"   needs only Python, but more CPU time
+    slow      -m "slow and not (server or long)"   costly variants and rare cases
     servers   -m "server and not long"             PostgreSQL, MariaDB, RabbitMQ and Chromium
     long      -m long                              everything else
 

@@ -166,7 +166,6 @@ class BrokerSuite:
         assert {await handle.result(timeout=60) for handle in handles} == {"attempt 1"}
         assert Counter(len(times) for times in seen.starts.values()) == {1: 200}
 
-    @pytest.mark.slow
     async def test_queue_concurrency_is_not_exceeded(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve(concurrency=3)
         hanging = [await client.dispatch(work, Work(hangs=True)) for _ in range(3)]
@@ -178,7 +177,6 @@ class BrokerSuite:
             await handle.result(timeout=60)
         assert seen.max_running == 3
 
-    @pytest.mark.slow
     @pytest.mark.core
     async def test_failures_are_retried_no_earlier_than_their_backoff(
         self, serve: Open, client: Runtime, seen: Seen
@@ -244,7 +242,6 @@ class BrokerSuite:
         run = await client.runs.wait(handle.id, timeout=60)
         assert (run.state, run.reason) == (RunState.CANCELED, "no longer needed")
 
-    @pytest.mark.slow
     async def test_paused_queue_starts_no_runs_until_resumed(self, serve: Open, client: Runtime, seen: Seen) -> None:
         worker = await serve()
         await client.queues.pause("work", reason="maintenance")
@@ -344,7 +341,6 @@ class BrokerSuite:
         assert await committed.result(timeout=60) == "attempt 1"
         assert rolled_back.id not in seen.starts
 
-    @pytest.mark.slow
     async def test_dead_letters_are_retried_and_finished_runs_replayed(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:

@@ -447,6 +447,18 @@ async def test_each_dispatch_has_a_message_that_names_it(site: Site) -> None:
     assert await site.take(site.work, 4) == expected
 
 
+async def test_message_wakes_an_idle_pool(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Polls and the database's notifications would wake the pool too.
+    monkeypatch.setattr("actorjobs._brokers.notifier.POLL_SECONDS", NEVER)
+    for method in ("record_poll", "_on_notification"):
+        monkeypatch.setattr(notifier_module.RabbitNotifier, method, lambda *_args, **_options: None)
+    worker = await site.serve(3)
+    for count in (1, 2, 3):
+        await until(lambda: consumer_of(worker)._is_drained)
+        await site.dispatch(1)
+        await until(lambda count=count: site.gate.blocked == count)
+
+
 async def test_retry_and_delay_wait_in_the_queues_named_for_their_duration(site: Site) -> None:
     await site.serve(1)
     retried = await site.client.dispatch(failing)

@@ -183,6 +183,7 @@ def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
     assert "secret-canary" not in sql + errors
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("arguments", "status", "expected"),
     [
@@ -357,7 +358,6 @@ def test_subprocesses_of_handlers_exit_with_the_worker(shell: Shell, cli: Cli) -
     assert cli.json("runs", "count")["queued"] == 1
 
 
-@pytest.mark.slow
 def test_sigterm_drains_and_exits_with_0(shell: Shell, cli: Cli) -> None:
     Path("hold").touch()
     worker, run_id = start_worker_with_run(shell, cli, "test:sleep", 0)

@@ -282,6 +282,7 @@ class FakeTerminal(io.StringIO):
         return True
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("action", ["cancel", "replay", "retry"])
 @pytest.mark.parametrize(
     ("arguments", "expected"),

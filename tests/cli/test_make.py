@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import runpy
 import subprocess
 import sys
 from collections.abc import Callable
@@ -12,6 +14,7 @@ import pytest
 
 from actorjobs._cli.scaffold.names import parse_names
 from actorjobs._cli.scaffold.paths import default_directory
+from actorjobs.testing import RecordingDispatcher, fake_context
 from tests.cli.conftest import Cli, Shell
 
 REGISTERED = """
@@ -53,6 +56,17 @@ def run_tool(directory: Path, *arguments: str) -> None:
 
 def run_pytest(directory: Path) -> None:
     run_tool(directory, "pytest", "-q", "-p", "no:cacheprovider", "-o", "asyncio_default_fixture_loop_scope=function")
+
+
+def test_generated_helper_dispatches_its_payload_to_the_queue(shell: Shell, cli: Cli) -> None:
+    cli.json("make", "job", "reports:generate", "--queue", "reports")
+    module = runpy.run_path(str(shell.directory / "jobs/generate_reports.py"))
+    payload = module["Payload"](reference="r-1")
+    with RecordingDispatcher() as recorded:
+        asyncio.run(module["dispatch_generate_reports"]("r-1"))
+    assert module["NAME"] == "reports:generate"
+    recorded.assert_dispatched("reports:generate", payload, times=1, queue="reports")
+    assert asyncio.run(module["generate_reports"](payload, fake_context())) == "done: r-1"
 
 
 @pytest.mark.slow

@@ -90,8 +90,10 @@ def assert_expected_output(name: str, result: subprocess.CompletedProcess[str]) 
     assert "Exception ignored" not in result.stderr
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", sorted(EXPECTED_OUTPUT))
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=() if name == "deliver_webhook" else pytest.mark.long) for name in EXPECTED_OUTPUT],
+)
 def test_example(name: str, tmp_path: Path) -> None:
     path = EXAMPLES / f"{name}.py"
     assert len(path.read_text(encoding="utf-8").splitlines()) <= 80

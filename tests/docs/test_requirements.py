@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-import runpy
 import subprocess
 import sys
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-SCRIPT = ROOT / "scripts" / "requirements"
+import pytest
 
+from tests.docs.requirements import REQUIREMENTS, ROOT, find_errors
 
-def test_every_requirement_has_an_existing_test() -> None:
-    result = subprocess.run([sys.executable, SCRIPT], capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
+TIERS = {"a.py::test_both": {"default", "server"}, "a.py::test_default": {"default"}, "a.py::test_slow": {"slow"}}
 
 
-def test_errors_in_the_table_are_reported() -> None:
-    find_errors = runpy.run_path(str(SCRIPT))["find_errors"]
-    table = (ROOT / "docs" / "dev" / "requirements.md").read_text(encoding="utf-8")
-    assert find_errors(table) == []
+@pytest.mark.slow
+def test_every_requirement_cites_a_test_of_its_tier() -> None:
+    subprocess.run([sys.executable, "-m", "tests.docs.requirements"], cwd=ROOT, check=True)
 
-    lines = table.splitlines()
-    row = next(index for index, line in enumerate(lines) if line.startswith("| SQ-05"))
-    missing_row = "\n".join(lines[:row] + lines[row + 1 :])
-    assert find_errors(missing_row) == ["SQ-05 has no row"]
 
-    missing_test = "\n".join([*lines[:row], "| SQ-05 | `id` | |", *lines[row + 1 :]])
-    assert find_errors(missing_test) == ["SQ-05 has no test"]
-
-    misspelled_test = table.replace("::test_registration`", "::test_registering`", 1)
-    assert find_errors(misspelled_test) == ["FRJ-01: tests/runtime/test_runtime.py::test_registering does not exist"]
-
-    unknown_row = "\n| SQ-99 | x | `tests/docs/test_requirements.py::test_errors_in_the_table_are_reported` |"
-    assert find_errors(table + unknown_row) == ["SQ-99 is not a known requirement"]
+@pytest.mark.parametrize(
+    ("row_id", "row", "error"),
+    [
+        ("SQ-05", "", "SQ-05 has no row"),
+        ("SQ-05", "| SQ-05 | `a.py::test_both` |\n" * 2, "SQ-05 has more than one row"),
+        ("SQ-05", "| SQ-05 | |", "SQ-05 cites no test of the default tier"),
+        ("SQ-05", "| SQ-05 | `a.py::test_slow` |", "SQ-05 cites no test of the default tier"),
+        ("DES-04", "| DES-04 | `a.py::test_default` |", "DES-04 cites no test of the server tier"),
+        ("SQ-05", "| SQ-05 | `a.py::test_both`, `a.py::test_typo` |", "SQ-05: a.py::test_typo does not exist"),
+        ("SQ-99", "| SQ-99 | `a.py::test_both` |", "SQ-99 is not a known requirement"),
+    ],
+)
+def test_errors_in_the_table_are_reported(row_id: str, row: str, error: str) -> None:
+    rows = {requirement: f"| {requirement} | `a.py::test_both` |" for requirement in REQUIREMENTS}
+    rows[row_id] = row
+    assert find_errors("\n".join(rows.values()), TIERS) == [error]

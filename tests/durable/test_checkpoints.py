@@ -125,6 +125,7 @@ async def in_subtask(ctx: aj.JobContext) -> None:
         await ctx.checkpoint(page=2)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("handler", [injected, in_step, opened_by_hand, nested, in_thread, without_session, in_subtask])
 async def test_checkpoint_requires_a_commit(every_url: str, handler: Any) -> None:
     finished = await run_to_completion(every_url, handler)

@@ -435,6 +435,7 @@ async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: s
             assert not await store.journal.save_in(second.fence, entry, tx)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.usefixtures("handler_does_io")
 @pytest.mark.parametrize("ending", ["rollback", "savepoint rollback", "close"])
 async def test_record_step_in_without_a_commit_fails_the_try(every_url: str, ending: str) -> None:

@@ -88,7 +88,6 @@ async def test_actor_keeps_state_between_runs(make_runtime: MakeRuntime) -> None
     assert not Mailer.instances[0].is_open
 
 
-@pytest.mark.slow
 async def test_each_slot_has_its_own_actor_instance(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(4)) as runtime:
         await until(lambda: len(Mailer.instances) == 4)
@@ -175,7 +174,6 @@ async def test_shutdown_during_liveness_check_releases_run(
         assert (await runtime.runs.get(handle.id)).state is aj.RunState.QUEUED
 
 
-@pytest.mark.slow
 async def test_timeout_restarts_only_the_interrupted_actor(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(2)) as runtime:
         await until(lambda: len(Mailer.instances) == 2)

@@ -76,7 +76,6 @@ async def test_failures_are_retried_until_attempts_are_exhausted(make_runtime: M
     assert run.failed_at is not None
 
 
-@pytest.mark.slow
 async def test_fail_is_permanent_and_retry_later_overrides_backoff(make_runtime: MakeRuntime) -> None:
     @aj.job("test:steer", retry=aj.Retry(attempts=5, backoff=aj.Fixed(60)))
     async def steer(payload: Work, ctx: aj.JobContext) -> int:
@@ -112,7 +111,6 @@ async def test_snooze_is_not_a_failure_and_cancel_finishes_run(make_runtime: Mak
     assert run.canceled_at is not None
 
 
-@pytest.mark.slow
 async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> None:
     @aj.job("test:never", retry=aj.Retry(attempts=9, never=(KeyError,)))
     async def never(payload: Work) -> None:
@@ -123,7 +121,6 @@ async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> 
         assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.types.Outcome.FAILED])
 
 
-@pytest.mark.slow
 async def test_slow_attempt_times_out_with_cancel_reason(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
 
@@ -142,6 +139,20 @@ async def test_slow_attempt_times_out_with_cancel_reason(make_runtime: MakeRunti
     assert run.errors[0].name == "AttemptTimedOut"
 
 
+async def test_attempt_is_retried_after_the_timeout_of_its_dispatch(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock
+) -> None:
+    @aj.job("test:late", timeout=3600)
+    async def late(ctx: aj.JobContext) -> None:
+        if ctx.attempt == 1:
+            await clock.sleep(10)
+
+    async with make_runtime(late, clock=clock) as runtime:
+        handle = await late.options(timeout=5).dispatch()
+        await clock.advance(60)
+        assert await wait_for_outcomes(handle, runtime) == ("succeeded", ["timed_out", "succeeded"])
+
+
 async def test_returned_value_wins_over_concurrent_cancellation(make_runtime: MakeRuntime) -> None:
     @aj.job("test:stubborn", timeout=0.05)
     async def stubborn(payload: Work) -> str:
@@ -155,7 +166,6 @@ async def test_returned_value_wins_over_concurrent_cancellation(make_runtime: Ma
         assert await (await stubborn.dispatch(Work())).result(timeout=60) == "done all the same"
 
 
-@pytest.mark.slow
 async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRuntime) -> None:
     started = asyncio.Event()
 
@@ -319,7 +329,6 @@ async def test_terminal_event_comes_last_in_stream(
     assert [entry.at for entry in entries] == sorted(entry.at for entry in entries)
 
 
-@pytest.mark.slow
 async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> None:
     steps: list[int] = []
 
@@ -336,7 +345,6 @@ async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> No
         assert await (await resume.dispatch(Work())).result(timeout=60) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()])
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 async def test_base_exceptions_fail_only_the_attempt(make_runtime: MakeRuntime, error: BaseException) -> None:
@@ -431,7 +439,6 @@ async def test_context_variables_do_not_leak_from_run_to_run(make_runtime: MakeR
     assert (leaky.get(), aj.current_tenant()) == ("clean", None)
 
 
-@pytest.mark.slow
 async def test_tenants_stay_isolated_across_interleaved_runs(make_runtime: MakeRuntime) -> None:
     class Names(RootModel[str]): ...
 

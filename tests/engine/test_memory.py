@@ -228,6 +228,7 @@ def late_in_thread(ctx: aj.JobContext) -> None:
     del resource
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [awaits_a_task, late, late_in_thread], ids=lambda job: job.name)
 async def test_failed_task_and_timeout_free_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(job) as runtime:

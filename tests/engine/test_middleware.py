@@ -268,7 +268,6 @@ async def test_handlers_dispatch_for_their_own_tenant(make_runtime: MakeRuntime)
 user: ContextVar[str] = ContextVar("user", default="anonymous")
 
 
-@pytest.mark.slow
 async def test_middleware_wraps_every_attempt_in_order(make_runtime: MakeRuntime) -> None:
     seen: list[str] = []
 
@@ -362,7 +361,6 @@ def test_middleware_must_be_async_function(kind: str) -> None:
 # --- observers -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> None:
     observed: list[aj.types.Observation] = []
 

@@ -113,6 +113,7 @@ def open_runtime(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> MakeRunti
     return lambda job, **options: make_runtime(job, unrelated, clock=clock, queues={"default": 1}, **options)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_timed_out_thread_keeps_its_key_but_not_its_slot(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, kind: str
@@ -129,6 +130,7 @@ async def test_a_timed_out_thread_keeps_its_key_but_not_its_slot(
     assert work.events == ["start", "end"] * (3 if "step" in kind else 2)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_result_of_a_thread_is_recorded_after_a_lost_lease(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, kind: str
@@ -144,6 +146,7 @@ async def test_the_result_of_a_thread_is_recorded_after_a_lost_lease(
     assert work.events == ["start", "end"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 async def test_without_keys_a_timeout_retries_even_after_a_lost_lease(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, kind: str
@@ -191,6 +194,7 @@ async def test_a_thread_keeps_its_key_if_middleware_stops_waiting(open_runtime: 
         await run.result()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("kind", "limit"),
     [("function", aj.Ordered(by="number")), ("chunk", aj.Concurrency(1)), ("step", aj.Concurrency(1))],
@@ -237,6 +241,7 @@ async def test_a_rescued_run_does_not_start_beside_its_old_thread(sqlite_url: st
     assert work.events == ["start", "end"] * 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("on_lease_loss", "attempts"), [("cancel", 1), ("continue", 2)])
 async def test_a_disconnected_worker_keeps_a_thread_from_the_workers_on_its_host(
     sqlite_url: str, work: Work, on_lease_loss: str, attempts: int

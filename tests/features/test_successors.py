@@ -569,6 +569,7 @@ async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime
     assert [(await ended(runtime, batch)).state for batch in (first, second)] == ["succeeded"] * 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("action", ["cancel", "delete", "expire"])
 async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
     every_url: str, clock: aj.VirtualClock, action: str

@@ -191,7 +191,6 @@ async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> 
                 await http.get(path, params={"tenant": "globex"})
 
 
-@pytest.mark.slow
 async def test_app_lifespan_is_nested_in_the_runtime_lifespan(make_runtime: MakeRuntime) -> None:
     order: list[str] = []
     runtime = make_runtime(echo)

@@ -147,6 +147,7 @@ BAD_ENVELOPE_FIELDS: dict[str, list[Any]] = {
 ENVELOPE_CASES = [(name, value) for name, values in BAD_ENVELOPE_FIELDS.items() for value in values]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("name", "value"), ENVELOPE_CASES, ids=[f"{name}-{n}" for n, (name, _) in enumerate(ENVELOPE_CASES)]
 )

@@ -164,7 +164,6 @@ async def test_dispatch_many_is_atomic_and_identifies_the_invalid_envelope(make_
         assert await runtime.dispatch_many([]) == []
 
 
-@pytest.mark.slow
 async def test_a_run_in_the_callers_transaction_exists_if_it_commits(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         async with AsyncSession(runtime.store.engine) as session:
@@ -212,7 +211,6 @@ async def test_a_synchronous_session_works_too(make_runtime: MakeRuntime, tmp_pa
             await echo.dispatch(Work(), tx="nonsense")  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 async def test_dispatch_sync_from_threads_only(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
         handle = await asyncio.to_thread(echo.dispatch_sync, Work(n=6))
@@ -246,7 +244,6 @@ async def test_perform_envelope_runs_inline(make_runtime: MakeRuntime) -> None:
         await runtime.perform_envelope(echo.envelope(Work()))
 
 
-@pytest.mark.slow
 async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
         delayed = await echo.dispatch(Work(n=1), delay=0.3)
@@ -266,7 +263,6 @@ async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> N
     assert second.claimed_at >= at
 
 
-@pytest.mark.slow
 async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> None:
     order: list[int] = []
 
@@ -284,7 +280,6 @@ async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> No
     assert order == [9, 99, 4, 1]
 
 
-@pytest.mark.slow
 async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         await runtime.queues.pause("echo")
@@ -294,7 +289,6 @@ async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> 
         assert (await handle.run()).expired_at is not None
 
 
-@pytest.mark.slow
 async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait_long, queues={"waiting": 1}) as runtime:
         await runtime.queues.pause("waiting", reason="maintenance")
@@ -315,7 +309,6 @@ async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) 
         await until(lambda: runtime.statistics()["waiting"].concurrency == 1)
 
 
-@pytest.mark.slow
 async def test_shutdown_finishes_short_runs_and_releases_the_rest(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
     started: list[str] = []
@@ -605,7 +598,6 @@ async def test_a_forked_process_opens_its_own_runtime(make_runtime: MakeRuntime,
         assert await (await echo.dispatch(Work(n=2))).result(timeout=60) == 2
 
 
-@pytest.mark.slow
 async def test_run_dispatched_by_a_handler_is_its_child(make_runtime: MakeRuntime) -> None:
     @aj.job("test:parent", queue="echo")
     async def parent() -> list[str]:

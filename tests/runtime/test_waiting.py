@@ -65,6 +65,7 @@ def test_waits_of_different_ages_poll_at_the_same_times() -> None:
     assert sorted(at for at in times if at > 2) == [2.25, 2.5, 2.75, 3]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["result", "events", "stream", "batch"])
 async def test_old_wait_does_not_delay_a_new_one(
     sqlite_url: str, polls: list[Sequence[str]], monkeypatch: pytest.MonkeyPatch, kind: str

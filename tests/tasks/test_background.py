@@ -198,6 +198,7 @@ async def test_task_inherits_no_context_variables() -> None:
     assert seen == ["unset"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(100))
 async def test_last_request_wins_in_any_order(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     """`Work.run` fails if two instances overlap, which `Background` only logs."""

@@ -78,7 +78,7 @@ def test_environment_selects_the_enabled_signals(variables: dict[str, str], expe
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf", "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "grpc"}, "grpc"),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow_variants
 def test_environment_selects_the_otlp_protocol(variables: dict[str, str], exporter: str) -> None:
     [module] = run_configure(**ENDPOINT, **variables, OTEL_METRICS_EXPORTER="none")["exporters"]
     assert module.startswith(f"opentelemetry.exporter.otlp.proto.{exporter}.")

@@ -293,7 +293,7 @@ async def test_live_updates_reveal_nothing_about_other_runs(
         ({"permissions": "view"}, "permissions must be a list"),
         ({"permissions": ["act"]}, "Unknown permission 'act'"),
         ({"tenants": "acme"}, "list of exact names"),
-        ({"tenants": [None]}, "list of exact names"),
+        ({"tenants": [None]}, "a string, an integer, or a UUID"),
         ({"jobs": ["mail*"]}, "list of exact names"),
         ({"name": ""}, "name must be a non-empty string"),
     ],

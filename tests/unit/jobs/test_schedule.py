@@ -53,6 +53,7 @@ def test_misfire_policy_handles_missed_ticks(
     assert planned.next_at == hours(late // 3600 + 1)[0]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("recurrence", [{"every": 1}, {"cron": "* * * * *"}, {"cron": "* * 1-15 * *"}])
 @pytest.mark.parametrize("misfire", ["one", "all"])
 def test_catching_up_after_a_year_is_bounded(recurrence: dict[str, Any], misfire: Any) -> None:

@@ -178,6 +178,18 @@ async def test_idle_worker_releases_an_orphaned_claim(fleet: Fleet) -> None:
     assert (await fleet.client.runs.get(claim.run_id)).state == "queued"
 
 
+async def test_runs_that_finish_together_in_an_outage_are_not_repeated(fleet: Fleet) -> None:
+    handles = await fleet.client.dispatch_many([work.envelope(2) for _ in range(3)])
+    holder = await fleet.start()
+    holder.disconnect()
+    await fleet.clock.advance(3)
+    assert [await outcomes(fleet, handle.id) for handle in handles] == [["running"]] * 3
+    holder.reconnect()
+    await fleet.clock.settle()
+    assert [await outcomes(fleet, handle.id) for handle in handles] == [["succeeded"]] * 3
+    assert len(calls) == 3
+
+
 async def test_brief_outage_cancels_nothing_and_delays_the_settlement(fleet: Fleet) -> None:
     holder, _, run_id = await start_pair(fleet, seconds=8.5)
     holder.disconnect()
@@ -188,6 +200,7 @@ async def test_brief_outage_cancels_nothing_and_delays_the_settlement(fleet: Fle
     assert await outcomes(fleet, run_id) == ["succeeded"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("fault", "repair"), [("freeze", "thaw"), ("disconnect", "reconnect")])
 async def test_workers_get_a_full_lease_to_return_from_a_shared_fault(fleet: Fleet, fault: str, repair: str) -> None:
     holder, observer, run_id = await start_pair(fleet)
