@@ -29,6 +29,7 @@ jobs:
         run: pip install uv && uv python install 3.12 3.13
         env:
           UV_PYTHON_BIN_DIR: /usr/local/bin
+          UV_PYTHON_INSTALL_DIR: /opt/python # scripts/fresh runs them as an unprivileged user.
       - run: scripts/test --all
 
   simulation:

@@ -65,3 +65,22 @@ def test_ruff_exceptions_name_existing_paths() -> None:
     config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     patterns = [pattern.lstrip("!") for pattern in config["tool"]["ruff"]["lint"]["per-file-ignores"]]
     subprocess.run(["bash", "-c", f"ls -d {' '.join(patterns)}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+
+
+def test_every_supported_python_is_tested() -> None:
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    workflow = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text(encoding="utf-8"))
+    assert workflow["jobs"]["python"]["strategy"]["matrix"]["python"] == supported
+    assert f"ACTORJOBS_MATRIX:-{' '.join(supported)}}}" in (ROOT / "scripts/test").read_text(encoding="utf-8")
+
+
+def test_the_packages_of_the_design_are_required() -> None:
+    [project] = [package for package in tomllib.loads(LOCK)["package"] if package["name"] == "actorjobs"]
+    required = {dependency["name"] for dependency in project["dependencies"]}
+    assert {"anyio", "aio-pika", "pydantic", "opentelemetry-sdk", "orjson"} <= required
+    assert {"name": "pytest-asyncio"} in project["dev-dependencies"]["dev"]
+
+
+def test_the_top_level_follows_the_design() -> None:
+    names = {path.name for path in ROOT.iterdir()}
+    assert {"pyproject.toml", "actorjobs", "tests", "examples", "deploy", "README.md"} <= names
