@@ -99,7 +99,10 @@ FORKED_MESSAGE = (
 def how_to_open() -> str:
     """Return advice on opening a runtime that suits the calling code."""
     if find_running_loop() is None:
-        return "Enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask."
+        return (
+            "In an async application, use the runtime in a request or a lifespan, not at import time. "
+            "In sync code, enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask."
+        )
     return "Enter `async with runtime:` or `async with runtime.client():` first."
 
 

@@ -176,7 +176,7 @@ class UserTransactions:
     def _wrong_database(self, actual: str) -> InvalidOption:
         return InvalidOption(
             f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
-            f"got a transaction on {actual}."
+            f"got a transaction on {actual}. Set ACTORJOBS_STORE_URL to your application's database."
         )
 
 

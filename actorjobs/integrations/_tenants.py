@@ -20,6 +20,12 @@ It runs on the event loop, so use `async def` if it performs I/O.
 """
 
 
+def check_resolver(resolve: object) -> None:
+    """Raise `TypeError` if `resolve` is not a function, such as the name of a header."""
+    if not callable(resolve):
+        raise TypeError(f"Expected resolve to be a function, got a {type(resolve).__name__}. {RESOLVE_USAGE}")
+
+
 async def resolve_tenant(request: R, resolve: Resolve[R]) -> str | None:
     """Return the request's tenant, or `None`.
 

@@ -24,7 +24,7 @@ from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, resolve_tenant
+from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
@@ -84,6 +84,7 @@ def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
     Returns:
         The middleware.
     """
+    check_resolver(resolve)
 
     @web.middleware
     async def within_tenant(request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -31,7 +31,7 @@ from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, resolve_tenant
+from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
@@ -111,6 +111,7 @@ class TenantMiddleware:
 
     @with_usage(RESOLVE_USAGE)
     def __init__(self, app: ASGIApp, resolve: Resolve[HTTPConnection]) -> None:
+        check_resolver(resolve)
         self._app = app
         self._resolve = resolve
 

@@ -179,7 +179,9 @@ def _resolve_parameter(parameter: Parameter, function: Any, local_names: Mapping
             "Name every parameter."
         )
     if parameter.annotation is Parameter.empty:
-        advice = "A method cannot be a job." if parameter.name in ("self", "cls") else "Add its type."
+        advice = "Add its type, as in (ctx: JobContext, user_id: int)."
+        if parameter.name in ("self", "cls"):
+            advice = "A method cannot be a job."
         raise InvalidOption(f"Parameter {parameter.name!r} has no annotation. {advice}")
     try:
         return parameter.replace(annotation=resolve(parameter.annotation, get_globals(function), local_names))

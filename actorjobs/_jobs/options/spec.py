@@ -42,10 +42,15 @@ SCHEDULE_HINT: Final = (
     "To run a job periodically, use a Schedule, as in "
     "Runtime(schedules=[Schedule('reports:daily', job=build_report, cron='0 8 * * *')])."
 )
+_RETRY_HINT: Final = "Use either retry=Retry(attempts=4, backoff=Fixed(0.5)), or retries=3 with retry_delay=0.5."
 _OPTION_HINTS: Final = {
-    "backoff": "Set it on the retry policy, as in retry=Retry(backoff=Fixed(0.5)).",
+    "attempts": _RETRY_HINT,
+    "backoff": _RETRY_HINT,
+    "concurrency": "Use limits=Concurrency(4) for a job, or Runtime(queues={'default': 4}) for a queue.",
     "cron": SCHEDULE_HINT,
     "every": SCHEDULE_HINT,
+    "interval": SCHEDULE_HINT,
+    "schedule": SCHEDULE_HINT,
 }
 
 FailedKey: TypeAlias = Literal["new", "return"]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from starlette.applications import Starlette
 
 import actorjobs as aj
 from actorjobs.integrations.aiohttp import tenant_middleware
@@ -42,7 +43,10 @@ def takes_context_last(user_id: int, ctx: aj.JobContext) -> None: ...
     ("handler", "options", "expected"),
     [
         (takes_id, {"cron": "0 8 * * *"}, r"schedules=\[Schedule\("),
-        (takes_id, {"backoff": 0.5}, r"retry=Retry\(backoff=Fixed\("),
+        (takes_id, {"backoff": 0.5}, r"retry=Retry\(attempts=4, backoff=Fixed\(.*retry_delay=0.5"),
+        (takes_id, {"schedule": "@daily"}, r"schedules=\[Schedule\("),
+        (takes_id, {"concurrency": 3}, r"limits=Concurrency\("),
+        (lambda ctx: None, {}, r"ctx: JobContext"),
         (takes_user, {}, r"User is not supported.*pass its ID"),
         (takes_users, {}, r"User is not supported.*pass its ID"),
         (takes_context_last, {}, r"\(ctx: JobContext, user_id: int\)"),
@@ -84,6 +88,14 @@ def test_missing_job_name() -> None:
 def test_header_on_the_tenant_middleware(middleware: Any) -> None:
     with pytest.raises(TypeError, match=r"'header'.*resolve=lambda request"):
         middleware(header="X-Tenant")
+
+
+def test_header_name_as_the_resolver() -> None:
+    header: Any = "X-Tenant"
+    with pytest.raises(TypeError, match="resolve=lambda request"):
+        tenant_middleware(header)
+    with pytest.raises(TypeError, match="resolve=lambda request"):
+        TenantMiddleware(Starlette(), header)
 
 
 def test_get_run_points_to_runs_get() -> None:
