@@ -101,7 +101,6 @@ async def check_store(runtime: aj.Runtime, run_id: str) -> None:
         await becomes(runtime.schedules.list)
 
 
-@pytest.mark.slow
 async def test_service_runs_on_sqlite(tmp_path: Path) -> None:
     async with run_service(tmp_path, {}) as run_id:
         await check_store(aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db"), run_id)
