@@ -523,7 +523,7 @@ class Runs:
             changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in original.after)
         if reason is not None:
             changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
-        envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.traceparent))
+        envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.trace_id))
         if self._guard.is_enabled:
             await self._guard.require_on("replay", await self._store.runs.get(run_id), envelope)
         new_id = (await self._pipeline.accept(envelope, is_replay=True)).run_id

@@ -20,7 +20,7 @@ from actorjobs._jobs.context import JobContext, Signal, Supervisor, get_internal
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
-from actorjobs._model.run import CancelReason, new_traceparent, parse_trace_id
+from actorjobs._model.run import CancelReason, new_traceparent
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.threads import AttemptThreads, current_threads
 from actorjobs._tasks import Cancellation, start_task
@@ -110,7 +110,9 @@ class RunningAttempt:
         self.deadline_start = claim.inserted_at
         """The time from which the job's deadline counts, which the `ContextFactory` may set."""
         self.slot = slot
-        self.traceparent = new_traceparent(claim.traceparent) if span is None else span.traceparent
+        own_traceparent = None if span is None else span.traceparent
+        self.traceparent = own_traceparent or claim.current_traceparent or new_traceparent()
+        """The context for outgoing calls. An attempt without a span passes on the run's."""
         self.is_cancelable = False
         self.is_on_loop = False
         self.read_log: Callable[[AttemptResult], Awaitable[str | None]] | None = None
@@ -393,12 +395,8 @@ class RunningAttempt:
         """Return the settlement for a result, including the run's next state."""
         if self.before_settlement is not None:
             result = await self.before_settlement(result)
-        claim = self.claim
-        trace_id = None
-        if self.span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):
-            trace_id = parse_trace_id(self.traceparent)
         return Settlement(
-            claim=claim,
+            claim=self.claim,
             outcome=result.outcome,
             decision=decide(self.counters, result),
             suspension=result.suspension,
@@ -407,7 +405,6 @@ class RunningAttempt:
             actor=self.slot.name,
             started_after=self._started_after,
             seconds=self._clock.monotonic() - self._started_at,
-            span_id=self.traceparent[36:52],
-            trace_id=trace_id,
+            traceparent=None if self.span is None else self.span.traceparent,
             log=None if self.read_log is None else await self.read_log(result),
         )

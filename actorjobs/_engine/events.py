@@ -21,7 +21,6 @@ from actorjobs._model.run import (
     Run,
     RunState,
     describe_state,
-    parse_trace_id,
 )
 from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.records import RunSummary, to_observation
@@ -252,7 +251,7 @@ def _build_record(target: logging.Logger, level: int, settlement: Settlement, su
         "job": claim.job,
         "attempt": claim.attempt,
         "tenant": claim.tenant,
-        "trace_id": settlement.trace_id or parse_trace_id(claim.traceparent),
+        "trace_id": settlement.trace_id,
         "span_id": settlement.span_id,
         "outcome": settlement.outcome.value,
         "duration": settlement.seconds,

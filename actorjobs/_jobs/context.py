@@ -204,7 +204,8 @@ class JobContext(DispatchMixin, Generic[C]):
         failures: The number of failed attempts so far.
         max_attempts: The number of failures after which the run is dead-lettered.
         tenant: The tenant that owns the run, or `None`.
-        traceparent: The W3C `traceparent` of this attempt, or `None`.
+        traceparent: The W3C `traceparent` of this attempt, or `None`. Without an SDK, it
+            is the run's.
         deadline: The time at which the attempt times out, or `None` if it has no
             timeout.
         app: The application context, as yielded by the runtime's `context=` function.

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, Suspension, decide
-from actorjobs._model.run import ErrorInfo, Outcome
+from actorjobs._model.run import ErrorInfo, Outcome, parse_span_id, parse_trace_id
 from actorjobs._support.frozen import frozen
 
 
@@ -74,12 +74,19 @@ class Claim(AttemptCounters):
     """The last attempt whose start was recorded, which happens only after a loss."""
     forgiven_losses: int = 0
     """The total by which progress has reduced `lost_attempts`."""
+    root_traceparent: str | None = None
+    """The span of the latest attempt that started a trace, which retries continue."""
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 
     @property
     def fence(self) -> Fence:
         return Fence(run_id=self.run_id, attempt=self.attempt, owner=self.owner, job=self.job)
+
+    @property
+    def current_traceparent(self) -> str | None:
+        """The `traceparent` of the trace that the run is in before this attempt."""
+        return self.root_traceparent or self.traceparent
 
 
 @frozen
@@ -134,7 +141,7 @@ class Settlement:
         result: The handler's result as JSON text.
         started_after: Seconds between the claim and the start of the handler.
         seconds: The duration of the attempt.
-        trace_id: The attempt's trace ID, if it differs from the run's.
+        traceparent: The attempt's span, or `None` if the attempt was not traced.
         suspension: The state of a durable handler that will be resumed.
         log: Text to store with the attempt, which the engine does not interpret.
     """
@@ -147,14 +154,28 @@ class Settlement:
     actor: str | None = None
     started_after: float = 0.0
     seconds: float | None = None
-    span_id: str | None = None
-    trace_id: str | None = None
+    traceparent: str | None = None
     suspension: Suspension | None = None
     log: str | None = None
 
     @property
     def fence(self) -> Fence:
         return self.claim.fence
+
+    @property
+    def trace_id(self) -> str | None:
+        return parse_trace_id(self.traceparent or self.claim.current_traceparent)
+
+    @property
+    def span_id(self) -> str | None:
+        return parse_span_id(self.traceparent)
+
+    @property
+    def root_traceparent(self) -> str | None:
+        """The run's new `root_traceparent`, which changes if the attempt started a trace."""
+        if self.traceparent is None or self.trace_id == parse_trace_id(self.claim.current_traceparent):
+            return self.claim.root_traceparent
+        return self.traceparent
 
     @property
     def ends_expiry(self) -> bool:

@@ -184,8 +184,9 @@ class Attempt:
         worker: The worker that claimed the run.
         actor: The actor that called the handler.
         error: The recorded error, if any.
-        trace_id: The trace ID, as 32 hexadecimal digits.
-        span_id: The ID of the attempt's span, as 16 hexadecimal digits.
+        trace_id: The trace ID as 32 hexadecimal digits, or `None` until the attempt ends.
+        span_id: The ID of the attempt's span as 16 hexadecimal digits, or `None` if the
+            attempt is running or was not traced.
     """
 
     run_id: str
@@ -327,7 +328,8 @@ class Run:
         uniqueness_config: The job's `Unique` options, as a JSON object.
         idempotency_key: The idempotency key passed at dispatch.
         traceparent: The W3C `traceparent` of the dispatch.
-        trace_id: The trace ID, as 32 hexadecimal digits.
+        trace_id: The trace ID of the last attempt that has ended, or else of the
+            dispatch, as 32 hexadecimal digits.
         replay_of: The ID of the run that this run replays.
         replayed_as: The ID of the run that superseded this run. It can be a replay, the
             next run with the same idempotency key, or a newer duplicate.
@@ -746,6 +748,20 @@ def parse_batch_id(batch: str) -> str:
     return batch[-36:]
 
 
+PLACEHOLDER_SPAN_ID = "f" * 16
+"""The span ID in a `traceparent` that only gives an untraced run a trace ID.
+
+No such span exists, so it must never become a parent or the target of a link.
+"""
+
+
+def parse_span_id(traceparent: str | None) -> str | None:
+    """Return the span ID of a W3C `traceparent`, or `None` if it names no span."""
+    if not traceparent or traceparent[36:52] == PLACEHOLDER_SPAN_ID:
+        return None
+    return traceparent[36:52]
+
+
 def parse_trace_id(traceparent: str | None) -> str | None:
     """Return the trace ID of a W3C `traceparent`, or `None` if there is none."""
     return traceparent[3:35] if traceparent and len(traceparent) >= 55 else None
@@ -762,14 +778,11 @@ def with_inherited_trace(envelope: Envelope, traceparent: str) -> Envelope:
     return traced
 
 
-def new_traceparent(parent: str | None = None) -> str:
-    """Create the W3C `traceparent` of a new span."""
-    # The span inherits the trace and flags of `parent`. Without a parent, it starts a
-    # new sampled trace.
-    span = _random_bits(64) or 1  # An all-zero ID is invalid.
-    if parent is not None and len(parent) >= 55:
-        return f"{parent[:36]}{span:016x}{parent[52:55]}"
-    return f"00-{_random_bits(128) or 1:032x}-{span:016x}-01"
+def new_traceparent(trace_id: str | None = None) -> str:
+    """Create a `traceparent` that names no span, in a new trace by default."""
+    if trace_id is None:
+        trace_id = f"{_random_bits(128) or 1:032x}"  # An all-zero ID is invalid.
+    return f"00-{trace_id}-{PLACEHOLDER_SPAN_ID}-01"
 
 
 _random = Random()  # Seeded by the OS once. Reading OS randomness for each ID would be ten times slower.

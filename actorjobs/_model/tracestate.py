@@ -18,8 +18,8 @@ Relation: TypeAlias = Literal["parent", "link", "none"]
 """The relationship between the spans of a run's attempts and its dispatch span.
 
 - `parent`: Attempts are children of the dispatch span, in the same trace.
-- `link`: Each attempt starts a new trace that links to the dispatch span.
-- `none`: Each attempt starts a new trace with no link.
+- `link`: The first attempt starts a new trace that links to the dispatch span.
+- `none`: The first attempt starts a new trace with no link.
 """
 
 _KEY: Final = "actorjobs"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
@@ -277,21 +277,24 @@ class ScheduleStore(Repository):
         query = select(schedules.c.name, since).where(self._in_namespace, schedules.c.due_at.is_not(None), since < now)
         return {name: (now - at).total_seconds() for name, at in connection.execute(query)}
 
-    async def tick(self, names: Sequence[str]) -> Sequence[TickResult]:
+    async def tick(
+        self, names: Sequence[str], prepare: Callable[[Envelope], Envelope] = lambda run: run
+    ) -> Sequence[TickResult]:
         """Create runs for the due schedules and advance the schedules, atomically.
 
         Schedules that another worker has locked are skipped. If the transaction fails,
         the list is bisected to isolate the failing schedule, which is postponed. The
-        return value has one result per committed transaction.
+        return value has one result per committed transaction. `prepare` is called inside
+        the transaction with each new run, and returns the envelope to store.
         """
         try:
-            return [await self._context.database.write(lambda connection: self._tick(connection, names))]
+            return [await self._context.database.write(lambda connection: self._tick(connection, names, prepare))]
         except StoreUnavailable:
             raise
         except Exception as error:
             if len(names) > 1:
                 half = len(names) // 2
-                return [*await self.tick(names[:half]), *await self.tick(names[half:])]
+                return [*await self.tick(names[:half], prepare), *await self.tick(names[half:], prepare)]
             message = _format_error(error)
         return [await self._context.database.write(lambda connection: self._postpone(connection, names[0], message))]
 
@@ -303,7 +306,9 @@ class ScheduleStore(Repository):
         self._change(connection, name, due_at=self._context.now(connection) + ERROR_DELAY, last_error=message)
         return TickResult(errors={} if row["last_error"] == message else {name: message})
 
-    def _tick(self, connection: Connection, names: Sequence[str]) -> TickResult:
+    def _tick(
+        self, connection: Connection, names: Sequence[str], prepare: Callable[[Envelope], Envelope]
+    ) -> TickResult:
         now = self._context.now(connection)
         due = select(schedules).where(self._in_namespace, schedules.c.name.in_(names), schedules.c.due_at <= now)
         locked = due.order_by(schedules.c.name).with_for_update(skip_locked=True)
@@ -319,7 +324,7 @@ class ScheduleStore(Repository):
             if time.monotonic() >= deadline:
                 break
         canceled = self._cancel(connection, [planned.row["last_run"] for planned in plans if planned.cancels], now)
-        new_runs = [run for planned in plans for run in planned.runs]
+        new_runs = [prepare(run) for planned in plans for run in planned.runs]
         outcomes = self._dispatches.accept_each(connection, new_runs) if new_runs else []
         results = {run.id: _accept_existing(result) for run, result in zip(new_runs, outcomes, strict=True)}
         updates = {planned.row["name"]: _advance_values(planned, results, now) for planned in plans}

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from actorjobs._engine.services import Services
-from actorjobs._model.run import Envelope, Observation, RunState
+from actorjobs._model.run import Accepted, Envelope, Observation, RunState
 from actorjobs._store.reports import TickResult
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs.telemetry._metrics.runs import RunMetrics
+from actorjobs.telemetry._tracing.tracer import TickSpan
 
 logger = logging.getLogger("actorjobs.schedules")
 
@@ -69,10 +70,33 @@ class Scheduler:
         made_progress = False
         for group in batched(names[:MAX_SCHEDULES_PER_POLL], TICK_BATCH_SIZE):
             started_at = time.perf_counter()
-            for result in await self._store.schedules.tick(group):
+            for result in await self._tick(group):
                 made_progress |= bool(result.runs or result.missed)
                 self._publish(result, time.perf_counter() - started_at)
         return made_progress or due.next_due
+
+    async def _tick(self, names: Sequence[str]) -> Sequence[TickResult]:
+        """Create the runs of due schedules, each with a `send` span if tracing is on."""
+        tracer = self._services.tracer
+        if not tracer.is_on:
+            return await self._store.schedules.tick(names)
+        spans: list[tuple[str, TickSpan]] = []
+        committed: dict[str, Accepted] = {}
+
+        def start_span(envelope: Envelope) -> Envelope:
+            span, traced = tracer.start_tick(envelope)
+            spans.append((envelope.id, span))
+            return traced
+
+        try:
+            results = await self._store.schedules.tick(names, start_span)
+            for result in results:
+                for run, accepted in zip(result.runs, result.results, strict=True):
+                    committed[run.id] = accepted
+            return results
+        finally:
+            for run_id, span in spans:
+                span.end(committed.get(run_id))
 
     def _publish(self, result: TickResult, seconds: float) -> None:
         if result.runs:

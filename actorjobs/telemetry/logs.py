@@ -14,6 +14,7 @@ from opentelemetry import trace
 
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.logs import FIELDS, STANDARD_ATTRIBUTES
+from actorjobs._model.run import parse_span_id
 from actorjobs._support.text import escape_unprintable
 
 __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
@@ -52,7 +53,7 @@ class AttemptFilter(logging.Filter):
         context = running_context()
         if context is not None:
             values: dict[str, Any] = {name: getattr(context, name, None) for name in FIELDS}
-            values["span_id"] = (context.traceparent or "")[36:52]
+            values["span_id"] = parse_span_id(context.traceparent)
             with suppress(Exception):  # Logging the provider's failure would call this filter again.
                 span_context = trace.get_current_span().get_span_context()
                 if span_context.is_valid and f"{span_context.trace_id:032x}" == context.trace_id:

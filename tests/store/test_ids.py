@@ -184,9 +184,10 @@ async def test_sqlite_has_only_blobs_in_binary_columns(
     await replaced.dispatch()
     await runtime.runs.replay(failed.id)
     await clock.advance(1)
-    await accepted(runtime.store, envelope(queue="unserved"))
-    [claim] = await take(runtime.store, queue="unserved")
-    await runtime.store.attempts.settle([ending(claim, trace_id=TRACEPARENT[3:35])])
+    for outcome in (aj.types.Outcome.SUCCEEDED, aj.types.Outcome.FAILED):
+        await accepted(runtime.store, envelope(queue="unserved"))
+        [claim] = await take(runtime.store, queue="unserved")
+        await runtime.store.attempts.settle([ending(claim, outcome, traceparent=TRACEPARENT)])
     [worker] = await runtime.store.workers.list()
     await runtime.store.workers.set_blocking_run(worker.id, new_id())
     await runtime.store.batches.open(new_id(), "inner", parent=await runtime.store.batches.open(new_id(), "outer"))

@@ -86,7 +86,8 @@ async def test_logged_ids_match_the_stored_attempt_without_an_sdk(sqlite_url: st
         await run.result(timeout=60)
         [attempt] = await runtime.runs.attempts(run.id)
     lines = [line for line in _lines(log_stream) if line["logger"] == "shop.mail"]
-    assert {(line["trace_id"], line["span_id"]) for line in lines} == {(attempt.trace_id, attempt.span_id)}
+    assert {(line["trace_id"], line.get("span_id")) for line in lines} == {(attempt.trace_id, None)}
+    assert attempt.span_id is None
 
 
 async def test_failure_log_identifies_the_attempt(traces: Traces, sqlite_url: str, log_stream: io.StringIO) -> None:
@@ -192,7 +193,7 @@ def test_worker_writes_one_json_object_per_line(tmp_path: Path, processes: list[
     [entry] = [line for line in lines if line["logger"] == "shop"]
     assert (entry["message"], entry["run_id"], entry["job"], entry["attempt"]) == ("one\ntwo", run_id, "talk", 1)
     assert entry["exception"].endswith("ZeroDivisionError: division by zero")
-    assert (len(entry["trace_id"]), len(entry["span_id"])) == (32, 16)
+    assert (len(entry["trace_id"]), entry.get("span_id")) == (32, None)
 
 
 @pytest.mark.slow

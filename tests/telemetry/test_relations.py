@@ -94,7 +94,7 @@ async def test_trace_option_selects_parent_link_or_none(
         assert process.parent.span_id == send.context.span_id
     else:
         assert process.context.trace_id != send.context.trace_id
-    assert (stored.trace_id == f"{send.context.trace_id:032x}") == (links == 1)
+    assert (f"{send.context.trace_id:032x}" in stored.traceparent) == (links == 1)
     assert SEEN[0][0] == f"{process.context.trace_id:032x}"
 
 

@@ -250,7 +250,8 @@ async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -
         "process mail #1 succeeded/succeeded [creation: send mail]",
         "  smtp",
     ]
-    assert attempt.trace_id == f"{process_spans(traces.spans)[0].context.trace_id:032x}" != stored.trace_id
+    assert attempt.trace_id == f"{process_spans(traces.spans)[0].context.trace_id:032x}" == stored.trace_id
+    assert attempt.trace_id not in stored.traceparent
 
 
 async def test_dispatch_many(traces: Traces, sqlite_url: str) -> None:

@@ -191,11 +191,23 @@ def print_run(
         ("attempt", "outcome", "started", "finished", "actor", "error"),
         [_format_attempt(attempt, resumptions) for attempt in attempts],
     )
+    _print_traces(attempts)
     print_table(
         "History",
         ("at", "event", "state", "attempt", "detail"),
         [_format_entry(entry, resumptions) for entry in history],
     )
+
+
+def _print_traces(attempts: Sequence[Attempt]) -> None:
+    """Print the trace IDs in a table of their own, where they are not wrapped."""
+    rows: list[tuple[str, str]] = []
+    for trace_id, group in groupby(attempts, lambda attempt: attempt.trace_id):
+        if trace_id is not None:
+            first, *rest = (attempt.number for attempt in group)
+            rows.append((f"{first}-{rest[-1]}" if rest else str(first), trace_id))
+    if rows:
+        print_table("Traces", ("attempts", "trace"), rows)
 
 
 def _print_journal(journal: JournalView) -> None:

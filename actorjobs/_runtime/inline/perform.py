@@ -194,7 +194,7 @@ def build_context(
         failures=envelope.attempt,
         max_attempts=envelope.max_attempts,
         tenant=envelope.tenant,
-        traceparent=new_traceparent(envelope.traceparent),
+        traceparent=envelope.traceparent or new_traceparent(),
         deadline=deadline,
         app=app,
         _internals=ContextInternals(

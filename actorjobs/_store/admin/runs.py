@@ -22,6 +22,7 @@ from actorjobs._model.run import (
     RunFilter,
     RunState,
     Transition,
+    parse_trace_id,
 )
 from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
@@ -317,7 +318,8 @@ class RunStore(Repository):
         run, run_row = context.fetch_run(connection, run_id)
         if not run.attempt:
             return run, []
-        ended = [row_to_attempt(row, run.trace_id) for row in context.fetch_attempt_rows(connection, run_row)]
+        trace_id = parse_trace_id(run.traceparent)
+        ended = [row_to_attempt(row, trace_id) for row in context.fetch_attempt_rows(connection, run_row)]
         return run, [*ended, current_attempt(run)] if run.state is RunState.RUNNING else ended
 
     @reads

@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0004"
+HEAD = "0005"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -246,6 +246,7 @@ runs = Table(
     Column("first_payload", JsonText),
     Column("first_version", Integer),
     Column("former_relations", JsonText),  # What a superseded run gets back if its successor is withdrawn.
+    Column("root_traceparent", Traceparent),  # The span of the latest attempt that started a trace.
 )
 
 

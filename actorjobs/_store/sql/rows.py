@@ -249,6 +249,7 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
     claim = settlement.claim
     decision = settlement.decision
     error = settlement.error
+    root_traceparent = settlement.root_traceparent
     row: dict[str, Any] = {
         "run_id": claim.run_id,
         "attempt": claim.attempt,
@@ -266,7 +267,8 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "actor": settlement.actor,
         "started_after": settlement.started_after,
         "span_id": settlement.span_id,
-        "trace_id": settlement.trace_id,
+        "trace_id": None if root_traceparent is None else settlement.trace_id,  # See `row_to_attempt`.
+        "root_traceparent": root_traceparent,
         "error_group": None if error is None else error_group(claim.job, error),
         "ends_expiry": settlement.ends_expiry,
     }
@@ -381,7 +383,7 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str 
         **values,
         errors=tuple([attempt.error for attempt in finished_attempts if attempt.error is not None]),
         script=script,
-        trace_id=parse_trace_id(row["traceparent"]),
+        trace_id=parse_trace_id(row["root_traceparent"] or row["traceparent"]),
         limits=parse_limit_keys(row["partition_key"]),
         corruption="; ".join(corruption) or None,
     )
@@ -425,7 +427,7 @@ def read_names(row: Row) -> tuple[str, ...]:
 
 
 def row_to_attempt(row: Row, trace_id: str | None) -> Attempt:
-    """Build a finished attempt from its row, falling back to the run's `trace_id`."""
+    """Build a finished attempt from its row, falling back to the dispatch's `trace_id`."""
     row, _ = sanitize_row(attempts, row)
     copied = ("run_id", "number", "started_at", "ended_at", "worker", "actor", "span_id")
     origin = {"attempt": row["number"], "attempt_by": row["worker"], "attempted_at": row["started_at"]}
@@ -449,7 +451,7 @@ def current_attempt(run: Run) -> Attempt:
         worker=run.claimed_by,
         actor=None,
         error=None,
-        trace_id=run.trace_id,
+        trace_id=None,  # The attempt may have started a trace, which only its settlement records.
         span_id=None,
     )
 

@@ -18,7 +18,7 @@ from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lease import LeaseTiming
 from actorjobs._model.lifecycle import AttemptResult, decide
 from actorjobs._model.poison import POISON_THRESHOLD, is_charged, is_reset_by_progress
-from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState, parse_trace_id
+from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
@@ -93,7 +93,9 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
         settlements = [lost_settlement(claim, counts=False) for claim in lost]
     spans = await _start_spans(services, lost) if services.tracer.is_on else {}
     if spans:
-        settlements = [_attach_span(settlement, spans[settlement.claim.run_id]) for settlement in settlements]
+        settlements = [
+            replace(settlement, traceparent=spans[settlement.claim.run_id].traceparent) for settlement in settlements
+        ]
     states = await commit_or_bisect(partial(_settle_or_quarantine, services.store), settlements)
     for settlement, state in zip(settlements, states, strict=True):
         if isinstance(state, Exception):  # The next rescue will find the run again.
@@ -142,12 +144,6 @@ async def _settle_or_quarantine(
         if len(settlements) == 1:
             return [await store.attempts.quarantine(settlements[0].fence, str(error))]
         raise
-
-
-def _attach_span(settlement: Settlement, span: AttemptSpan) -> Settlement:
-    trace_id = parse_trace_id(span.traceparent)
-    is_new_trace = trace_id != parse_trace_id(settlement.claim.traceparent)
-    return replace(settlement, span_id=span.traceparent[36:52], trace_id=trace_id if is_new_trace else None)
 
 
 def rescue_settlements(lost: Sequence[Claim], workers: Sequence[WorkerInfo]) -> list[Settlement]:

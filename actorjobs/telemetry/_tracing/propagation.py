@@ -23,7 +23,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from actorjobs._jobs.dispatch.routing import dispatching_in
 from actorjobs._model import tracestate
-from actorjobs._model.run import Attempt, parse_trace_id
+from actorjobs._model.claims import Claim
+from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt, Outcome, parse_trace_id
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -35,6 +36,9 @@ MAX_BAGGAGE_LENGTH: Final = 8192
 
 MAX_CONTINUATIONS: Final = 10
 """The maximum number of snoozes, sleeps and interruptions that share one trace."""
+
+FAILURES: Final = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
+"""The outcomes that set the span status to ERROR. All others are intentional."""
 
 DEPTH: Final = "depth"
 """The `tracestate` field that holds the number of a run's ancestors in its trace."""
@@ -52,27 +56,50 @@ class Lineage(NamedTuple):
 lineage: ContextVar[Lineage | None] = ContextVar("actorjobs_lineage", default=None)
 
 
-class CreationContext:
-    """A dispatch's trace context, which gives attempts their parent and links."""
+class AttemptContext:
+    """The parent and the links of an attempt's span.
 
-    def __init__(
-        self, traceparent: str | None, state: str | None, baggage_header: str | None = None, *, continuations: int = 0
-    ) -> None:
-        member = tracestate.read_member(state)
-        self.traceparent = traceparent
-        self.parent_context = Context()
-        self.links: list[Link] = []
-        if baggage_header:
-            self.parent_context = _extract({"baggage": baggage_header}, self.parent_context)
-        dispatch = parse_traceparent(traceparent, state)
+    An attempt continues the trace that an earlier attempt has started, or else the trace
+    of its dispatch. Without a parent, it starts a trace, so the sampler applies to it.
+    """
+
+    def __init__(self, claim: Claim, previous: Attempt | None) -> None:
+        member = tracestate.read_member(claim.tracestate)
+        dispatch = parse_traceparent(claim.traceparent, claim.tracestate)
         self.depth = 0
-        if dispatch is not None and member.relation in (None, "parent") and continuations <= MAX_CONTINUATIONS:
+        if _has_continued_too_often(claim, previous):
+            parent = None
+        elif claim.root_traceparent is not None:
+            parent = parse_traceparent(claim.root_traceparent)
+        elif dispatch is not None and member.relation in (None, "parent"):
+            parent = dispatch
             depth = member.links.get(DEPTH, "")
             self.depth = int(depth) if depth.isdecimal() else 0
-            self.parent_context = trace.set_span_in_context(NonRecordingSpan(dispatch), self.parent_context)
+        else:
+            parent = None
+        self.parent_context = _build_context(parent, claim.baggage)
+
+        self.links: list[Link] = []
         if dispatch is not None and member.relation != "none":
             self.links.append(link(dispatch, names.LINK_CREATION))
         self.links += build_links(member)
+        self.links += _link_to_attempt(previous, claim.current_traceparent)
+
+
+def _has_continued_too_often(claim: Claim, previous: Attempt | None) -> bool:
+    """Return `True` for a continuation beyond the limit. A retry always stays in its trace."""
+    is_retry = previous is not None and previous.outcome in FAILURES
+    continuations = claim.attempt - 1 - claim.failures - claim.lost_attempts
+    return not is_retry and continuations > MAX_CONTINUATIONS
+
+
+def _build_context(parent: SpanContext | None, baggage_header: str | None) -> Context:
+    built = Context()
+    if baggage_header:
+        built = _extract({"baggage": baggage_header}, built)
+    if parent is not None:
+        built = trace.set_span_in_context(NonRecordingSpan(parent), built)
+    return built
 
 
 def read_span_context(span: trace.Span) -> SpanContext:
@@ -110,8 +137,8 @@ def inject_context() -> Mapping[str, str] | None:
 
 def attach_context(headers: Mapping[str, str]) -> None:
     """Make another process's trace context current in this `contextvars` context."""
-    creation = CreationContext(headers.get("traceparent"), headers.get("tracestate"), headers.get("baggage"))
-    context.attach(creation.parent_context)
+    parent = parse_traceparent(headers.get("traceparent"), headers.get("tracestate"))
+    context.attach(_build_context(parent, headers.get("baggage")))
     depth, _, job = headers.get(_LINEAGE_HEADER, "").partition(" ")
     lineage.set(Lineage(job, int(depth)) if job else None)
 
@@ -139,6 +166,9 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
     if foreign_state is not None:
         # An external caller must not control how runs relate to their dispatch.
         fields["tracestate"] = foreign_state
+    if f"-{PLACEHOLDER_SPAN_ID}-" in fields.get("traceparent", ""):
+        # The sender has no SDK. Its trace ID is still inherited if this process has none either.
+        extracted = trace.set_span_in_context(trace.INVALID_SPAN, extracted)
     token = context.attach(extracted)
     try:
         with dispatching_in(fields):
@@ -148,7 +178,7 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
 
 
 def parse_traceparent(traceparent: str | None, state: str | None = None) -> SpanContext | None:
-    """Parse a `traceparent` into a remote span context, or return `None` if invalid."""
+    """Parse a `traceparent` into a remote span context, or return `None` if it names no span."""
     try:
         _version, trace_id, span_id, flags = (traceparent or "").split("-")[:4]
         span_context = SpanContext(
@@ -164,7 +194,7 @@ def parse_traceparent(traceparent: str | None, state: str | None = None) -> Span
         )
     except ValueError:
         return None
-    return span_context if span_context.is_valid else None
+    return span_context if span_context.is_valid and span_id != PLACEHOLDER_SPAN_ID else None
 
 
 def format_traceparent(span_context: SpanContext) -> str:
@@ -211,14 +241,14 @@ def build_links(member: tracestate.Member) -> list[Link]:
     return [link(target, kind) for kind, target in targets if target is not None]
 
 
-def link_to_attempt(attempt: Attempt | None, creation: str | None) -> Sequence[Link]:
+def _link_to_attempt(attempt: Attempt | None, current: str | None) -> Sequence[Link]:
     """Link to the previous attempt's span, if it had one.
 
-    The store does not record whether that span was sampled, so the dispatch's sampling
-    decision is assumed.
+    The store does not record whether that span was sampled, so the decision of the
+    run's `current` trace is assumed.
     """
     if attempt is None or attempt.span_id is None or attempt.trace_id is None:
         return ()
-    flags = creation[-2:] if creation and parse_trace_id(creation) == attempt.trace_id else "01"
+    flags = current[-2:] if current and parse_trace_id(current) == attempt.trace_id else "01"
     previous = parse_traceparent(f"00-{attempt.trace_id}-{attempt.span_id}-{flags}")
     return () if previous is None else (link(previous, names.LINK_PREVIOUS_ATTEMPT),)

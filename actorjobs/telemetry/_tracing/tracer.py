@@ -24,7 +24,7 @@ from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import WAITING
-from actorjobs._model.run import Accepted, Attempt, Envelope, Outcome, new_traceparent, parse_trace_id
+from actorjobs._model.run import Accepted, Attempt, Envelope, new_traceparent, parse_trace_id
 from actorjobs._model.tracestate import Member, Relation
 from actorjobs._support.lifetime import find_ended_lifetime
 from actorjobs._support.version import installed_version
@@ -34,13 +34,13 @@ from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes, record
 from actorjobs.telemetry._tracing.propagation import (
-    CreationContext,
+    FAILURES,
+    AttemptContext,
     Lineage,
     build_links,
     current_baggage,
     format_traceparent,
     link,
-    link_to_attempt,
     parse_traceparent,
 )
 
@@ -51,9 +51,6 @@ BULK_THRESHOLD: Final = 20
 
 MAX_DEPTH: Final = 10
 """The maximum depth of child runs in a trace, in case jobs dispatch in a cycle."""
-
-FAILURES: Final = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
-"""The outcomes that set the span status to ERROR. All others are intentional."""
 
 
 class Tracer:
@@ -125,9 +122,11 @@ class Tracer:
         """Start the span of one dispatch, and return it with the updated envelope."""
         member = tracestate.read_member(envelope.tracestate)
         links = build_links(member)
-        has_own_trace = "traceparent" in envelope.model_fields_set
-        if has_own_trace and (envelope_context := parse_traceparent(envelope.traceparent, envelope.tracestate)):
-            links.append(link(envelope_context, names.LINK_CREATION))
+        own_context = None
+        if "traceparent" in envelope.model_fields_set:
+            own_context = parse_traceparent(envelope.traceparent, envelope.tracestate)
+        if own_context is not None:
+            links.append(link(own_context, names.LINK_CREATION))
         span = self._tracer.start_span(
             f"{operation} {envelope.job}",
             kind=SpanKind.CLIENT if operation == names.RECEIVE else SpanKind.PRODUCER,
@@ -139,12 +138,22 @@ class Tracer:
         member_links = member.links if envelope.parent is None else {**member.links, **_parent_link(envelope.parent)}
         if running is not None and relation == "parent":
             member_links = {**member_links, propagation.DEPTH: str(running.depth + 1)}
-        span_context = None if has_own_trace else span.get_span_context()
+        span_context = span.get_span_context() if own_context is None else None
         if span_context is not None and not span_context.is_valid:
             # Without an SDK, older OpenTelemetry versions return an invalid span instead of
             # propagating the current one.
             span_context = trace.get_current_span().get_span_context()
         return span, _with_trace_context(envelope, span_context, relation, member_links)
+
+    def start_tick(self, envelope: Envelope) -> tuple[TickSpan, Envelope]:
+        """Start a trace for a schedule's tick, and return its span and the envelope to store."""
+        span: Span = trace.INVALID_SPAN
+        try:
+            # The caller is inside a store transaction, whose context suppresses tracing.
+            span, envelope = Variables().run(self._start_span, envelope, names.SEND)
+        except Exception:
+            logger.exception("Failed to start a dispatch span")
+        return TickSpan(span), envelope
 
     def mark_existing(self, result: Accepted) -> None:
         """Record on the current dispatch span that the run already existed."""
@@ -159,21 +168,20 @@ class Tracer:
         `actor` is `None` for an attempt whose worker died. Its span is backdated to the
         time of the claim.
         """
-        continuations = claim.attempt - 1 - claim.failures - claim.lost_attempts
-        creation = CreationContext(claim.traceparent, claim.tracestate, claim.baggage, continuations=continuations)
+        origin = AttemptContext(claim, previous)
         span: Span = trace.INVALID_SPAN
         try:
             span = self._tracer.start_span(
                 f"{names.PROCESS} {claim.job}",
-                context=creation.parent_context,
+                context=origin.parent_context,
                 kind=SpanKind.CONSUMER,
                 attributes=self._builder.attempt(claim, actor),
-                links=[*creation.links, *link_to_attempt(previous, creation.traceparent)],
+                links=origin.links,
                 start_time=int(claim.claimed_at.timestamp() * 1e9) if actor is None else None,
             )
         except Exception:
             logger.exception("Failed to start an attempt span")
-        return AttemptSpan(span, creation.parent_context, creation.traceparent, Lineage(claim.job, creation.depth))
+        return AttemptSpan(span, origin.parent_context, Lineage(claim.job, origin.depth))
 
     def chunk(self, first: Claim, members: Sequence[str]) -> AttemptSpan:
         """Start a trace for a shared call, linked to the `traceparent` of each member."""
@@ -188,7 +196,7 @@ class Tracer:
             )
         except Exception:
             logger.exception("Failed to start a chunk span")
-        return AttemptSpan(span, Context(), None, Lineage(first.job, 0))
+        return AttemptSpan(span, Context(), Lineage(first.job, 0))
 
     @contextmanager
     def step(self, name: str) -> Generator[None]:
@@ -261,14 +269,14 @@ def open_carrier() -> Tracer:
 
 
 class AttemptSpan:
-    """The span of an attempt. `traceparent` is the header for its outgoing calls."""
+    """The span of an attempt. `traceparent` is `None` if the provider failed to create it."""
 
-    def __init__(self, span: Span, parent_context: Context, creation: str | None, lineage: Lineage) -> None:
+    def __init__(self, span: Span, parent_context: Context, lineage: Lineage) -> None:
         self._lineage = lineage
         self._span = span
         self._context = trace.set_span_in_context(span, parent_context)
         span_context = propagation.read_span_context(span)
-        self.traceparent = format_traceparent(span_context) if span_context.is_valid else new_traceparent(creation)
+        self.traceparent = format_traceparent(span_context) if span_context.is_valid else None
 
     def enter(self, variables: Variables) -> None:
         """Make this span current in the given `contextvars` context."""
@@ -305,6 +313,25 @@ class AttemptSpan:
             if settlement.error is not None:
                 record(span, settlement.error, is_failure=settlement.outcome in FAILURES)
         span.end()
+
+
+class TickSpan:
+    """The `send` span of a schedule's tick."""
+
+    def __init__(self, span: Span) -> None:
+        self._span = span
+
+    def end(self, result: Accepted | None) -> None:
+        """End the span. `result` is `None` if the run was not committed."""
+        try:
+            if result is None:
+                self._span.set_status(StatusCode.ERROR)
+                self._span.set_attribute(names.ERROR_TYPE, "_OTHER")
+            elif result.existing:
+                self._span.set_attributes({names.RUN_ID: result.run_id, names.RUN_EXISTING: True})
+            self._span.end()
+        except Exception:
+            logger.exception("Failed to end a dispatch span")
 
 
 class _DispatchSpan:

@@ -17,7 +17,16 @@ from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS
-from actorjobs._model.run import HistoryEntry, Run, RunState, accepted_at, is_run_id
+from actorjobs._model.run import (
+    Attempt,
+    HistoryEntry,
+    Run,
+    RunState,
+    accepted_at,
+    is_run_id,
+    parse_span_id,
+    parse_trace_id,
+)
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._store.search.terms import parse_search_terms
@@ -231,6 +240,7 @@ async def show_run(ctx: RequestContext) -> Response:
         run=redacted,
         summary=summarize_payload(redacted.payload, labels.display_fields(run.job)) if can_read else [],
         attempts=attempts,
+        traces=_list_traces(run, attempts),
         resumptions=resumptions,
         logs=await asyncio.to_thread(redactor.lines, await runs.logs(run.id)) if can_read else [],
         stream=await asyncio.to_thread(redact_stream, redactor, stream),
@@ -416,3 +426,15 @@ async def stop_operation(ctx: RequestContext) -> Response:
 
 def _query_as_form(ctx: RequestContext) -> dict[str, list[str]]:
     return {name: ctx.request.query_params.getlist(name) for name in ctx.request.query_params}
+
+
+def _list_traces(run: Run, attempts: Sequence[Attempt]) -> dict[str, str]:
+    """Return the trace IDs of the last attempt and of a traced dispatch, by label."""
+    traces: dict[str, str] = {}
+    trace_ids = [attempt.trace_id for attempt in attempts if attempt.trace_id]
+    if trace_ids:
+        traces["Trace"] = trace_ids[-1]
+    dispatch_trace_id = parse_trace_id(run.traceparent)
+    if dispatch_trace_id and parse_span_id(run.traceparent) and dispatch_trace_id not in traces.values():
+        traces["Trace of the dispatch"] = dispatch_trace_id
+    return traces

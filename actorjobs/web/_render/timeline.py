@@ -57,6 +57,7 @@ class Row:
         segments: The bars to draw, as `(CSS class, start, end)`.
         depth: 1 if the row belongs to the attempt above it, otherwise 0.
         run_id: The ID of the child run, if the row shows one.
+        trace_id: The trace ID, if the row shows an attempt that has ended.
     """
 
     kind: str
@@ -66,6 +67,7 @@ class Row:
     note: str = ""
     depth: int = 0
     run_id: str | None = None
+    trace_id: str | None = None
 
     @property
     def duration(self) -> str:
@@ -241,7 +243,8 @@ def _build_attempt_row(attempt: Attempt, start: datetime, end: datetime, *, resu
         note = attempt.error.name
     elif kind not in ("good", "now"):
         note = attempt.outcome.replace("_", " ")
-    return Row(kind, icon, "Resumed" if resumed else f"Attempt {attempt.number}", [("attempt", start, end)], note)
+    label = "Resumed" if resumed else f"Attempt {attempt.number}"
+    return Row(kind, icon, label, [("attempt", start, end)], note, trace_id=attempt.trace_id)
 
 
 def _build_nested_rows(

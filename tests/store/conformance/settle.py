@@ -188,12 +188,12 @@ class Settling(StoreFixtures):
             worker=OWNER,
             actor=None,
             error=None,
-            trace_id="0af7651916cd43dd8448eb211c80319c",
+            trace_id=None,
             span_id=None,
         )
         assert running == expected
         await travel(2)
-        await end(store, claim, actor="emails[3]", span_id="b7ad6b7169203331", started_after=0.125)
+        await end(store, claim, actor="emails[3]", traceparent=trace, started_after=0.125)
         [ended] = await store.runs.attempts(claim.run_id)
         assert ended == replace(
             expected,
@@ -201,20 +201,27 @@ class Settling(StoreFixtures):
             started_at=later(claim.claimed_at, 0.125),
             ended_at=clock.now(),
             actor="emails[3]",
+            trace_id="0af7651916cd43dd8448eb211c80319c",
             span_id="b7ad6b7169203331",
         )
 
-    async def test_attempt_can_have_its_own_trace(self, store: Store) -> None:
+    @pytest.mark.core
+    async def test_attempt_can_start_a_trace_that_later_attempts_continue(self, store: Store) -> None:
         run_trace = "0af7651916cd43dd8448eb211c80319c"
         attempt_trace = "4bf92f3577b34da6a3ce929d0e0e4736"
         claim = await taken(store, traceparent=f"00-{run_trace}-b7ad6b7169203331-01")
-        await end(store, claim, Outcome.SNOOZED, trace_id=attempt_trace)
-        await end(store, (await take(store, queue=claim.queue))[0])
-        assert [attempt.trace_id for attempt in await store.runs.attempts(claim.run_id)] == [attempt_trace, run_trace]
+        root = f"00-{attempt_trace}-00f067aa0ba902b7-00"
+        for traceparent in (None, root, f"00-{attempt_trace}-53995c3f42cd8ad8-00", None):
+            await end(store, claim, Outcome.SNOOZED, traceparent=traceparent)
+            [claim] = await take(store, queue=claim.queue)
+        assert claim.root_traceparent == root
+        trace_ids = [attempt.trace_id for attempt in await store.runs.attempts(claim.run_id)]
+        assert trace_ids == [run_trace, attempt_trace, attempt_trace, attempt_trace, None]
 
     @pytest.mark.core
     async def test_only_a_first_success_needs_no_attempt_row(self, store: Store) -> None:
-        details = {"actor": "emails[3]", "span_id": "b7ad6b7169203331", "trace_id": "4bf92f3577b34da6a3ce929d0e0e4736"}
+        expected = {"actor": "emails[3]", "span_id": "b7ad6b7169203331", "trace_id": "4bf92f3577b34da6a3ce929d0e0e4736"}
+        details = {"actor": "emails[3]", "traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-b7ad6b7169203331-01"}
         first = await taken(store)
         retried = await taken(store)
         await settle(store, ending(first, **details), ending(retried, Outcome.FAILED, **details))
@@ -223,7 +230,7 @@ class Settling(StoreFixtures):
             history = await store.runs.history(claim.run_id)
             assert [entry.event for entry in history] == ["accepted", "started", *events]
             for attempt in await store.runs.attempts(claim.run_id):
-                assert {name: getattr(attempt, name) for name in details} == details
+                assert {name: getattr(attempt, name) for name in expected} == expected
         query = select(attempts.c.run_id).where(attempts.c.run_id.in_([first.run_id, retried.run_id]))
         stored = await store.attempts._context.database.read(lambda connection: connection.execute(query).all())
         assert stored == [(retried.run_id,)] * 2

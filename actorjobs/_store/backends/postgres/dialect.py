@@ -374,7 +374,7 @@ d AS MATERIALIZED (
     AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
     actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
-    log text, large_index int)),
+    root_traceparent text, log text, large_index int)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
@@ -390,6 +390,7 @@ settled AS (
     actor = CASE WHEN {_IS_IN_RUN_ROW} THEN l.actor END,
     span_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "span_id", attempts)} END,
     trace_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "trace_id", attempts)} END,
+    root_traceparent = {_from_text("l", "root_traceparent")},
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
