@@ -50,6 +50,9 @@ UNFINISHED = frozenset(RunState) - TERMINAL
 """The states of waiting and running runs."""
 REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.REOPEN)
 
+FAILURES = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
+"""The outcomes that are errors. All others are intentional."""
+
 RESULT_REJECTED = "result rejected"
 """The `reason` of a run that succeeded but whose result could not be stored."""
 

@@ -97,7 +97,8 @@ async def _check_trace_ids(traces: Traces, url: str) -> None:
         stored = await runtime.runs.get(run.id)
     spans = process_spans(traces.spans)
     assert [attempt.trace_id for attempt in attempts] == [f"{span.context.trace_id:032x}" for span in spans]
-    assert len({stored.trace_id, *(attempt.trace_id for attempt in attempts)}) == 3
+    assert {attempt.trace_id for attempt in attempts} == {stored.trace_id}
+    assert stored.trace_id not in stored.traceparent
 
 
 class FailingProcessor(SpanProcessor):

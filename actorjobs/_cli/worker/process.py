@@ -26,7 +26,7 @@ from actorjobs._isolation.bootstrap import may_fork
 from actorjobs._isolation.process_state import flush_files
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import SESSION_TRUST_SECONDS
-from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.lifecycle import FAILURES, TERMINAL
 from actorjobs._model.run import RunState
 from actorjobs._runtime.internals import get_session, get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
@@ -39,7 +39,6 @@ from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
-from actorjobs.telemetry._tracing.tracer import FAILURES
 from actorjobs.telemetry.setup import Telemetry, append_pid_to_instance_id, configure, is_disabled
 
 if TYPE_CHECKING or platform.CAN_FORK:

@@ -9,12 +9,11 @@ from contextlib import contextmanager
 from typing import Any
 
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.lifecycle import FAILURES, TERMINAL
 from actorjobs._model.run import Accepted, Envelope, Observation, Outcome, RunState, Transition
 from actorjobs.telemetry._conventions import PROCESS, SEND, Destination
 from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters
-from actorjobs.telemetry._tracing.tracer import FAILURES
 
 SETTLE = "settle"
 

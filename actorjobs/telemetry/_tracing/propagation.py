@@ -24,7 +24,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from actorjobs._jobs.dispatch.routing import dispatching_in
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim
-from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt, Outcome, parse_trace_id
+from actorjobs._model.lifecycle import FAILURES
+from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt, parse_trace_id
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -36,9 +37,6 @@ MAX_BAGGAGE_LENGTH: Final = 8192
 
 MAX_CONTINUATIONS: Final = 10
 """The maximum number of snoozes, sleeps and interruptions that share one trace."""
-
-FAILURES: Final = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
-"""The outcomes that set the span status to ERROR. All others are intentional."""
 
 DEPTH: Final = "depth"
 """The `tracestate` field that holds the number of a run's ancestors in its trace."""

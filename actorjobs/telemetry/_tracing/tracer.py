@@ -23,7 +23,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.lifecycle import WAITING
+from actorjobs._model.lifecycle import FAILURES, WAITING
 from actorjobs._model.run import Accepted, Attempt, Envelope, new_traceparent, parse_trace_id
 from actorjobs._model.tracestate import Member, Relation
 from actorjobs._support.lifetime import find_ended_lifetime
@@ -34,7 +34,6 @@ from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes, record
 from actorjobs.telemetry._tracing.propagation import (
-    FAILURES,
     AttemptContext,
     Lineage,
     build_links,
