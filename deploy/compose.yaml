@@ -1,6 +1,6 @@
 # A trial stack on one machine: an example web app and its worker, with RabbitMQ and PostgreSQL.
 #   docker compose -f deploy/compose.yaml up --build
-# To add Tempo for traces, Prometheus for metrics, and Grafana (http://localhost:3000):
+# To add Tempo for traces, Prometheus for metrics, Grafana (http://localhost:3000), and the web dashboard:
 #   OTEL_EXPORTER_OTLP_ENDPOINT=http://collector:4318 docker compose -f deploy/compose.yaml --profile observability up --build
 name: actorjobs
 
@@ -10,7 +10,6 @@ x-application: &application
     dockerfile: deploy/Dockerfile
     args:
       EXTRAS: postgres,otel,fastapi,dashboard,uvloop
-  image: actorjobs-example
   environment: &environment
     ACTORJOBS_STORE_URL: postgresql://actorjobs:${POSTGRES_PASSWORD:-only-for-trying}@postgres/actorjobs
     ACTORJOBS_BROKER_URL: amqp://actorjobs:${RABBITMQ_PASSWORD:-only-for-trying}@rabbitmq/actorjobs
@@ -77,6 +76,20 @@ services:
       start_interval: 1s
     depends_on: *on-servers
 
+  dashboard:
+    <<: *application
+    profiles: [observability]
+    command:
+      - dashboard
+      - --host=0.0.0.0
+      - --tokens=/etc/dashboard-tokens.toml
+      - --trace-url=http://localhost:3000/d/actorjobs-trace?var-trace={trace_id}
+    volumes: ["./dashboard-tokens.toml:/etc/dashboard-tokens.toml:ro", /tmp]
+    ports: ["127.0.0.1:8090:8090"]
+    healthcheck:
+      disable: true
+    depends_on: *on-servers
+
   postgres:
     image: postgres:17-alpine
     environment:
@@ -98,6 +111,8 @@ services:
     image: rabbitmq:4-management-alpine
     # RabbitMQ stores its data under the node name, which comes from the host name.
     hostname: rabbitmq
+    # As root, an early health check would create an Erlang cookie that the server cannot read.
+    user: rabbitmq
     environment:
       RABBITMQ_DEFAULT_USER: actorjobs
       RABBITMQ_DEFAULT_PASS: ${RABBITMQ_PASSWORD:-only-for-trying}

@@ -225,3 +225,32 @@ def test_monitoring_configs_reference_existing_services() -> None:
         hosts = set(host_pattern.findall((DEPLOY / path).read_text(encoding="utf-8")))
         assert hosts
         assert hosts <= services, path
+
+
+@pytest.mark.parametrize("path", ["compose.yaml", "deploy/compose.yaml", "examples/shop/compose.yaml"])
+def test_compose_has_no_races_on_the_first_start(path: str) -> None:
+    services = yaml.safe_load((ROOT / path).read_text(encoding="utf-8"))["services"]
+    tags = [service["image"] for service in services.values() if {"build", "image"} <= set(service)]
+    assert len(tags) == len(set(tags)), "Concurrent builds of one tag can fail."
+    if "rabbitmq" in services:
+        assert services["rabbitmq"]["user"] == "rabbitmq", "A health check as root can create an unreadable cookie."
+
+
+def documented_manifest(name: str) -> Any:
+    guide = (ROOT / "docs" / "production" / "kubernetes.md").read_text(encoding="utf-8")
+    return yaml.safe_load(guide.partition(f"# {name}\n")[2].partition("```")[0])
+
+
+def test_hpa_counts_running_runs() -> None:
+    metrics = documented_manifest("autoscaling.yaml")["spec"]["metrics"]
+    states = [metric["external"]["metric"]["selector"]["matchLabels"]["actorjobs_queue_state"] for metric in metrics]
+    assert states == ["ready", "running"]
+
+
+def test_upgrade_job_is_admitted_wherever_workers_are() -> None:
+    job = documented_manifest("upgrade.yaml")["spec"]["template"]["spec"]
+    worker = manifests()["Deployment", "actorjobs-worker"]["spec"]["template"]["spec"]
+    assert job["securityContext"] == worker["securityContext"]
+    assert job["containers"][0]["securityContext"] == worker["containers"][0]["securityContext"]
+    # `kubectl apply` rejects a generated name.
+    assert "kubectl create -f upgrade.yaml" in (DEPLOY / "README.md").read_text(encoding="utf-8")

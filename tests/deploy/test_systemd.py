@@ -66,6 +66,10 @@ def test_unit_timeouts_exceed_those_of_the_runtime() -> None:
     )
 
 
+def test_unit_survives_an_oom_kill_of_a_child() -> None:
+    assert unit()["Service"]["OOMPolicy"] == "continue"
+
+
 @dataclass
 class NotifySocket:
     """The datagrams that the service has sent, with their arrival times."""
