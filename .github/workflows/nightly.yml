@@ -32,6 +32,22 @@ jobs:
           UV_PYTHON_INSTALL_DIR: /opt/python # scripts/fresh runs them as an unprivileged user.
       - run: scripts/test --all
 
+  compose:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    env:
+      COMPOSE_FILE: deploy/compose.yaml
+      COMPOSE_PROFILES: observability
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - run: OTEL_EXPORTER_OTLP_ENDPOINT=http://collector:4318 docker compose up --build --detach
+      - name: Search and fetch traces through Grafana without signing in
+        run: python3 -m tests.deploy.check_stack
+      - if: failure()
+        run: docker compose logs
+
   simulation:
     runs-on: ubuntu-latest
     timeout-minutes: 90

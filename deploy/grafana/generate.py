@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import traces
+
 from actorjobs.telemetry._conventions import (
     ATTEMPT_OUTCOME,
     ERROR_TYPE,
@@ -43,6 +45,8 @@ VARIABLES = {QUEUE_NAME: "$queue", MESSAGING_DESTINATION_NAME: "(.*:q[.])?($queu
 
 On RabbitMQ, a destination has the form `aj.v2:<namespace>:q.<queue>`.
 """
+ENVIRONMENT = "job"
+"""The Prometheus label that identifies an environment. It is unrelated to `JOB_NAME`."""
 INSTANCE = ("instance", "service_instance_id")
 """The labels that identify a process. Some OTLP receivers set only the second."""
 
@@ -54,21 +58,19 @@ Matchers = Mapping[str, str]
 
 
 def series(metric: Metric, where: Matchers | None = None, *, suffix: str = "") -> str:
-    """Build a selector for the metric, filtered by the dashboard's queue and job."""
+    """Build a selector for the metric, filtered by the dashboard's variables."""
     filters = {name: f'=~"{VARIABLES[name]}"' for name in metric.attributes if name in VARIABLES}
-    matchers = {**filters, **(where or {})}
+    matchers = {ENVIRONMENT: '=~"$environment"', **filters, **(where or {})}
     _check(metric, *matchers)
     labels = ",".join(label(name) + matcher for name, matcher in matchers.items())
-    return f"{metric.prometheus_name}{suffix}" + (f"{{{labels}}}" if labels else "")
+    return f"{metric.prometheus_name}{suffix}{{{labels}}}"
 
 
 def current(metric: Metric, *by: str, where: Matchers | None = None, aggregate: str = "sum") -> str:
     """Query the current value, without summing duplicate reports of a global metric."""
     expression = series(metric, where)
     if metric.is_global:
-        expression = f"max{_by(metric, *metric.attributes)} ({expression})"
-        if by == metric.attributes:
-            return expression
+        expression = f"max{_by(metric, ENVIRONMENT, *metric.attributes)} ({expression})"
     return f"{aggregate}{_by(metric, *by)} ({expression})"
 
 
@@ -90,13 +92,36 @@ def quantile(fraction: float, metric: Metric, *by: str, where: Matchers | None =
     return f"histogram_quantile({fraction}, sum{_by(metric, *by, 'le')} ({buckets}))"
 
 
+def with_lease(selector: str) -> str:
+    """Exclude the series of workers that cannot renew their lease in the database."""
+    failing = series(catalog.WORKER_ERRORS, {WORKER_COMPONENT: '="lease"'})
+    return f"({selector} unless on ({ENVIRONMENT}, {', '.join(INSTANCE)}) {failing} == 1)"
+
+
+def unless_outage(expression: str) -> str:
+    """Return no data unless every selected environment reports its backlog.
+
+    Workers without a database still report idle slots and no dead letters, and a healthy
+    environment would hide one whose workers have died in the last hour.
+    """
+    reporting = with_lease(series(catalog.QUEUE_DEPTH))
+    silent = f"last_over_time({series(catalog.SLOTS_LIMIT)}[1h]) unless on ({ENVIRONMENT}) {reporting}"
+    return f"({expression}) and on () {reporting} unless on () ({silent})"
+
+
+def count_processes() -> str:
+    """Query the number of worker processes that can reach the database."""
+    pools = with_lease(series(catalog.SLOTS_LIMIT))
+    return f"count(count{_by(catalog.SLOTS_LIMIT, ENVIRONMENT, *INSTANCE)} {pools}) or vector(0)"
+
+
 def _by(metric: Metric, *names: str) -> str:
     _check(metric, *names)
     return f" by ({', '.join(map(label, names))})" if names else ""
 
 
 def _check(metric: Metric, *names: str) -> None:
-    unknown = set(names) - {*metric.attributes, *INSTANCE, "le"}
+    unknown = set(names) - {*metric.attributes, ENVIRONMENT, *INSTANCE, "le"}
     if unknown:
         raise ValueError(f"{metric.name} has no {', '.join(sorted(unknown))} attribute.")
 
@@ -119,6 +144,7 @@ class Panel:
     width: int = 12
     height: int = 8
     threshold: float | None = None
+    is_low_bad: bool = False
     is_stacked: bool = False
 
 
@@ -158,38 +184,40 @@ SENDING = {MESSAGING_OPERATION_NAME: '="send"'}
 SETTLING = {MESSAGING_OPERATION_NAME: '="settle"'}
 
 OVERVIEW = [
-    stat("Ready", "Runs that are due and waiting for a slot", current(catalog.QUEUE_DEPTH, where=READY)),
+    stat("Ready", "Runs that are due and waiting for a slot", unless_outage(current(catalog.QUEUE_DEPTH, where=READY))),
     stat(
         "Longest wait",
         "How long the oldest ready run has been due",
-        current(catalog.OLDEST_AGE, aggregate="max"),
+        unless_outage(current(catalog.OLDEST_AGE, aggregate="max")),
         unit="s",
         threshold=300,
     ),
     stat(
         "Slot utilization",
         "The share of slots that are running a handler",
-        f"{current(catalog.SLOTS, where=BUSY)} / {current(catalog.SLOTS_LIMIT)}",
+        unless_outage(f"{current(catalog.SLOTS, where=BUSY)} / {current(catalog.SLOTS_LIMIT)}"),
         unit="percentunit",
         threshold=0.95,
     ),
     stat(
         "Dead-letter ratio",
         "The share of finished runs that were dead-lettered",
-        f"{rate(catalog.RUNS, where=DEAD)} / {rate(catalog.RUNS)}",
+        unless_outage(f"{rate(catalog.RUNS, where=DEAD)} / {rate(catalog.RUNS)}"),
         unit="percentunit",
         threshold=0.05,
     ),
     stat(
         "Dead letters, last hour",
         "Runs dead-lettered in the last hour",
-        hourly_total(catalog.DEAD_LETTERS),
+        unless_outage(hourly_total(catalog.DEAD_LETTERS)),
         threshold=1,
     ),
     stat(
         "Processes",
-        "Worker processes that report metrics",
-        f"count({current(catalog.SLOTS_LIMIT, *INSTANCE, aggregate='count')})",
+        "Worker processes that report metrics and can reach the database",
+        count_processes(),
+        threshold=1,
+        is_low_bad=True,
     ),
     graph(
         "Finished runs",
@@ -210,7 +238,7 @@ OVERVIEW = [
     graph(
         "Longest wait by queue",
         "Alert on this rather than on depth, because a deep queue is fine as long as it moves",
-        levels(catalog.OLDEST_AGE, QUEUE_NAME),
+        levels(catalog.OLDEST_AGE, QUEUE_NAME, aggregate="max"),
         unit="s",
         threshold=300,
     ),
@@ -350,6 +378,8 @@ BROKER = [
         "Connected",
         "0 if any process is disconnected from the broker",
         current(catalog.BROKER_CONNECTED, aggregate="min"),
+        threshold=1,
+        is_low_bad=True,
     ),
     stat(
         "Blocked",
@@ -417,7 +447,7 @@ BROKER = [
     ),
 ]
 
-DASHBOARDS = {
+METRIC_DASHBOARDS = {
     "overview": ("actorjobs: overview", OVERVIEW),
     "job": ("actorjobs: jobs", JOB),
     "workers": ("actorjobs: workers", WORKERS),
@@ -433,10 +463,28 @@ OPTIONS: Mapping[str, Any] = {
     "timeseries": {"legend": {"displayMode": "list", "placement": "bottom"}, "tooltip": {"mode": "multi"}},
     "heatmap": {"calculate": False, "cellGap": 1, "yAxis": {"unit": "s"}},
 }
+NO_DATA = {"type": "special", "options": {"match": "null+nan", "result": {"text": "No data", "color": "gray"}}}
+"""A value mapping for stats. By default, missing data has the color of the lowest value."""
 
 
-def dashboard(name: str) -> dict[str, Any]:
-    title, panels = DASHBOARDS[name]
+def dashboards() -> dict[str, dict[str, Any]]:
+    """Return every dashboard, by name."""
+    boards = {
+        name: dashboard(name, title, metric_variables(), [_panel(panel) for panel in panels])
+        for name, (title, panels) in METRIC_DASHBOARDS.items()
+    }
+    search = dashboard("traces", "actorjobs: traces", traces.SEARCH_VARIABLES, traces.SEARCH_PANELS)
+    trace = dashboard("trace", "actorjobs: trace by ID", traces.TRACE_VARIABLES, traces.TRACE_PANELS)
+    # Searches are too expensive to repeat automatically.
+    boards["traces"] = search | {"refresh": ""}
+    # This dashboard needs a trace ID, so it omits the tag that the navigation links select.
+    boards["trace"] = trace | {"refresh": "", "tags": []}
+    return boards
+
+
+def dashboard(
+    name: str, title: str, variables: Sequence[dict[str, Any]], panels: Sequence[dict[str, Any]]
+) -> dict[str, Any]:
     return {
         "uid": f"actorjobs-{name}",
         "title": title,
@@ -449,20 +497,27 @@ def dashboard(name: str) -> dict[str, Any]:
         "time": {"from": "now-1h", "to": "now"},
         "timezone": "browser",
         "links": [{"type": "dashboards", "tags": ["actorjobs"], "title": "", "keepTime": True, "includeVars": True}],
-        "templating": {"list": variables()},
+        "templating": {"list": variables},
         "annotations": {"list": []},
         "panels": _lay_out(panels),
     }
 
 
-def variables() -> list[dict[str, Any]]:
+def metric_variables() -> list[dict[str, Any]]:
     source = {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus", "current": {}}
-    return [source, _variable("queue", catalog.SLOTS_LIMIT, QUEUE_NAME), _variable("job", catalog.RUNS, JOB_NAME)]
+    # A process that only dispatches has no slots, and may report under its own Prometheus job.
+    processes = f'{{__name__=~"{catalog.SLOTS_LIMIT.prometheus_name}|{catalog.SENT.prometheus_name}"}}'
+    in_environment = f'{{{ENVIRONMENT}=~"$environment"}}'
+    return [
+        source,
+        _variable("environment", processes, ENVIRONMENT),
+        _variable("queue", catalog.SLOTS_LIMIT.prometheus_name + in_environment, QUEUE_NAME),
+        _variable("job", catalog.RUNS.prometheus_name + in_environment, JOB_NAME),
+    ]
 
 
-def _variable(name: str, metric: Metric, attribute: str) -> dict[str, Any]:
-    _check(metric, attribute)
-    query = f"label_values({metric.prometheus_name}, {label(attribute)})"
+def _variable(name: str, selector: str, attribute: str) -> dict[str, Any]:
+    query = f"label_values({selector}, {label(attribute)})"
     return {
         "name": name,
         "label": name.capitalize(),
@@ -479,28 +534,34 @@ def _variable(name: str, metric: Metric, attribute: str) -> dict[str, Any]:
     }
 
 
-def _lay_out(panels: Sequence[Panel]) -> list[dict[str, Any]]:
+def _lay_out(panels: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Arrange the panels from left to right, wrapping when a row is full."""
     layout: list[dict[str, Any]] = []
     x = y = 0
     for number, panel in enumerate(panels, start=1):
-        if x + panel.width > 24:
+        size = panel["gridPos"]
+        if x + size["w"] > 24:
             x = 0
             y += layout[-1]["gridPos"]["h"]
-        position = {"x": x, "y": y, "w": panel.width, "h": panel.height}
-        layout.append({"id": number, "gridPos": position, **_panel(panel)})
-        x += panel.width
+        layout.append({"id": number, **panel, "gridPos": {"x": x, "y": y, **size}})
+        x += size["w"]
     return layout
 
 
 def _panel(panel: Panel) -> dict[str, Any]:
-    steps: list[dict[str, Any]] = [{"color": "green", "value": None}]
+    low_color, high_color = ("red", "green") if panel.is_low_bad else ("green", "red")
+    steps: list[dict[str, Any]] = [{"color": low_color, "value": None}]
     if panel.threshold is not None:
-        steps.append({"color": "red", "value": panel.threshold})
+        steps.append({"color": high_color, "value": panel.threshold})
     custom: dict[str, Any] = {"stacking": {"mode": "normal"}, "fillOpacity": 30} if panel.is_stacked else {}
-    target = {"datasource": SOURCE, "format": "heatmap" if panel.kind == "heatmap" else "time_series"}
+    target: dict[str, Any] = {"datasource": SOURCE, "format": "heatmap" if panel.kind == "heatmap" else "time_series"}
     defaults = {"unit": panel.unit, "min": 0, "thresholds": {"mode": "absolute", "steps": steps}, "custom": custom}
+    if panel.kind == "stat":
+        # A range query would keep showing the last value of a series that has ended.
+        target |= {"instant": True, "range": False}
+        defaults["mappings"] = [NO_DATA]
     return {
+        "gridPos": {"w": panel.width, "h": panel.height},
         "type": panel.kind,
         "title": panel.title,
         "description": panel.description,
@@ -530,11 +591,11 @@ def table() -> str:
 def files() -> dict[Path, str]:
     """Return the expected content of each generated file, by path."""
     directory = ROOT / "deploy" / "grafana" / "dashboards"
-    dashboards = {directory / f"{name}.json": json.dumps(dashboard(name), indent=2) + "\n" for name in DASHBOARDS}
+    boards = {directory / f"{name}.json": json.dumps(board, indent=2) + "\n" for name, board in dashboards().items()}
     page = ROOT / "docs" / "production" / "metrics.md"
     head, _, rest = page.read_text(encoding="utf-8").partition(TABLE_START)
     _, _, tail = rest.partition(TABLE_END)
-    return {**dashboards, page: f"{head}{TABLE_START}{table()}{TABLE_END}{tail}"}
+    return {**boards, page: f"{head}{TABLE_START}{table()}{TABLE_END}{tail}"}
 
 
 if __name__ == "__main__":

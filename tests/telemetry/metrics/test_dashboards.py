@@ -32,7 +32,9 @@ def generator() -> ModuleType:
     import sys
 
     sys.modules[spec.name] = module  # Dataclasses look up their module in sys.modules.
-    spec.loader.exec_module(module)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(DEPLOY / "grafana")
+        spec.loader.exec_module(module)
     return module
 
 
@@ -48,7 +50,7 @@ def rules(file: Path = RULES) -> list[dict[str, Any]]:
 def expand_variables(expression: str) -> str:
     """Substitute Grafana's variables, selecting the test fleet's queues and jobs."""
     jobs = "(fleet:mail|fleet:bad|fleet:report|fleet:feed)"
-    variables = {"$__rate_interval": "1m", "$queue": "(emails|reports)", "$job": jobs}
+    variables = {"$__rate_interval": "1m", "$environment": ".*", "$queue": "(emails|reports)", "$job": jobs}
     for name, value in variables.items():
         expression = expression.replace(name, value)
     return expression
@@ -61,7 +63,7 @@ def expressions(name: str) -> list[str]:
 def test_generated_files_are_up_to_date(generator: ModuleType) -> None:
     for path, text in generator.files().items():
         assert path.read_text() == text, f"{path.name} is out of date. Run `make docs`."
-    assert sorted(path.stem for path in DIRECTORY.iterdir()) == list(NAMES)
+    assert sorted(path.stem for path in DIRECTORY.iterdir()) == sorted([*NAMES, "trace", "traces"])
 
 
 def test_generator_rejects_unknown_labels(generator: ModuleType) -> None:
@@ -73,7 +75,12 @@ def test_generator_rejects_unknown_labels(generator: ModuleType) -> None:
 def test_dashboard_is_well_formed(name: str) -> None:
     board = dashboard(name)
     assert board["uid"] == f"actorjobs-{name}"
-    assert [variable["name"] for variable in board["templating"]["list"]] == ["datasource", "queue", "job"]
+    assert [variable["name"] for variable in board["templating"]["list"]] == [
+        "datasource",
+        "environment",
+        "queue",
+        "job",
+    ]
     panels = board["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels) == len({panel["title"] for panel in panels})
     occupied: set[tuple[int, int]] = set()
@@ -95,7 +102,7 @@ def test_dashboard_is_well_formed(name: str) -> None:
 def test_every_metric_of_a_panel_exists(name: str) -> None:
     for expression in expressions(name):
         promql.check(expand_variables(expression))
-    for variable in dashboard(name)["templating"]["list"][1:]:
+    for variable in dashboard(name)["templating"]["list"][2:]:
         metric, _, label = variable["definition"].removeprefix("label_values(").removesuffix(")").partition(", ")
         promql.check(f"sum by ({label}) ({metric})")
 

@@ -10,7 +10,7 @@ import promql_parser
 
 from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric, label
 
-BUILTIN_LABELS = {"instance", "service_instance_id", "le"}
+BUILTIN_LABELS = {"job", "instance", "service_instance_id", "le"}
 OVERFLOW = "otel_metric_overflow"
 """The label of the series in which the SDK merges values over its cardinality limit."""
 
