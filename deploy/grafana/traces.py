@@ -22,7 +22,7 @@ from actorjobs.telemetry._conventions import (
 SOURCE = {"type": "tempo", "uid": "${tempo}"}
 MAX_TRACES = 100
 MAX_SPANS_PER_TRACE = 100
-"""Tempo's default upper limit. Without it, Grafana requests three spans per trace."""
+"""The most that Tempo allows by default. Grafana would otherwise request three."""
 LABEL_VALUES = 1
 """The type of variable query that lists an attribute's values."""
 

@@ -27,8 +27,8 @@ async def snooze(ctx: aj.JobContext) -> None:
 async def main() -> None:
     async with configure(service_name="check"), aj.Runtime(jobs=[fail_once, fail, snooze]):
         runs = {
-            "retried": await fail_once.dispatch(delay=0.05),  # The delay makes the attempt a root span.
-            "dead": await fail.dispatch(tenant="acme.eu"),
+            "retried": await fail_once.options(delay=0.05).dispatch(),  # The delay makes the attempt a root span.
+            "dead": await fail.options(tenant="acme.eu").dispatch(),
             "snoozed": await snooze.dispatch(),
         }
         await asyncio.gather(*(run.result() for run in runs.values()), return_exceptions=True)

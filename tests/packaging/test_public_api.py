@@ -26,6 +26,7 @@ FRAMEWORK_MODULES = {
 # A page for contributors, and the scripts that build documentation from the internals.
 MAINTAINER_FILES = {
     "deploy/grafana/generate.py",
+    "deploy/grafana/traces.py",
     "docs/dev/architecture.md",
     "docs/generate.py",
     "docs/hooks.py",

@@ -37,7 +37,7 @@ def test_third_party_images_have_a_version_tag() -> None:
     texts = [path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(pattern)]
     images = {image for text in texts for image in re.findall(r"(?m)(?:\bimage:|^FROM) (\S+)", text)}
     untagged = {image for image in images if not re.search(r":(v?\d|\$\{PYTHON\})", image)}
-    assert untagged == {"actorjobs", "actorjobs-example"}  # Users build these two.
+    assert untagged == {"actorjobs"}  # Users build this image.
 
 
 @pytest.mark.long
