@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
+from actorjobs._store.admin.wait_reasons import WaitReason
 from actorjobs._store.reports import Backlog
 from actorjobs._store.retention import Periods
 from actorjobs._tasks import Background, Periodic
@@ -223,6 +224,7 @@ class BacklogMeter:
         self._queues = services.registry.queue_names
         self._owner = owner
         self._backlog: Backlog | None = None
+        self._ages: Mapping[tuple[str, WaitReason], float] = {}
         self._schedule_delay = 0.0
         self._fresh_until = 0.0
         self._next_count_at = 0.0
@@ -237,7 +239,10 @@ class BacklogMeter:
             self._backlog = None
             return
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
-        self._backlog = await fetch_backlog(self._store, self._broker, self._queues)
+        backlog = await fetch_backlog(self._store, self._broker, self._queues)
+        waiting = [name for name, queue in backlog.queues.items() if queue.ready]
+        self._ages = await self._store.runs.oldest_ages(waiting) if waiting else {}
+        self._backlog = backlog
         elapsed = time.monotonic() - now
         self._next_count_at = now + BACKOFF_FACTOR * elapsed
         self._fresh_until = self._next_count_at + STALE_SECONDS
@@ -248,13 +253,16 @@ class BacklogMeter:
         if backlog is None or time.monotonic() > self._fresh_until:
             return {}
         depth: dict[Values, float] = {}
+        ages: dict[Values, float] = {}
         for name, queue in backlog.queues.items():
+            for reason in WaitReason:
+                ages[name, reason.value] = self._ages.get((name, reason), 0.0)
             for state in ("ready", "scheduled", "retrying", "running", "dead_lettered"):
                 depth[name, state] = getattr(queue, state)
             if self._broker.stats is not None:
                 depth[name, "unrecorded"] = queue.unrecorded
         return {
             metrics.QUEUE_DEPTH: depth,
-            metrics.OLDEST_AGE: {(name,): queue.oldest_age for name, queue in backlog.queues.items()},
+            metrics.OLDEST_AGE: ages,
             metrics.SCHEDULE_OVERDUE: {(): self._schedule_delay},
         }

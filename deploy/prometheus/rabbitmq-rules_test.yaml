@@ -3,7 +3,7 @@ rule_files: [rabbitmq-rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: ready messages page only in a work queue that has no consumers on any node
+  - name: ready messages raise a ticket only in a work queue that has no consumers on any node
     interval: 1m
     input_series:
       - { series: 'rabbitmq_detailed_queue_messages_ready{vhost="v", queue="aj.v2:default:q.mail"}', values: 7x20 }
@@ -16,10 +16,10 @@ tests:
       - { series: 'rabbitmq_detailed_queue_messages_ready{vhost="v", queue="celery"}', values: 5x20 }
     alert_rule_test:
       - { eval_time: 9m, alertname: ActorjobsRabbitmqNoConsumers, exp_alerts: [] }
-      - eval_time: 15m
+      - eval_time: 22m
         alertname: ActorjobsRabbitmqNoConsumers
         exp_alerts:
-          - exp_labels: { severity: page, vhost: v, queue: "aj.v2:default:q.mail" }
+          - exp_labels: { severity: ticket, vhost: v, queue: "aj.v2:default:q.mail" }
             exp_annotations:
               summary: "aj.v2:default:q.mail has 7 ready messages and no consumers"
               action: Start a worker for the queue, or run `actorjobs doctor` to see why its workers are not consuming.
@@ -56,7 +56,7 @@ tests:
               action: Read the actorjobs-rejection-reason header of each message, then republish or delete it.
       - { eval_time: 12m, alertname: ActorjobsRabbitmqRejectedMessages, exp_alerts: [] }
 
-  - name: a memory alarm and a disk alarm both page
+  - name: a memory alarm and a disk alarm page once
     interval: 1m
     input_series:
       - { series: 'rabbitmq_alarms_memory_used_watermark{instance="a"}', values: 0x5 1x10 }
@@ -68,11 +68,7 @@ tests:
       - eval_time: 10m
         alertname: ActorjobsRabbitmqAlarm
         exp_alerts:
-          - exp_labels: { severity: page, instance: a }
+          - exp_labels: { severity: page }
             exp_annotations:
-              summary: RabbitMQ node a is low on memory or disk space
-              action: Free memory or disk space on the node. Until then, workers poll, and producers cannot dispatch.
-          - exp_labels: { severity: page, instance: b }
-            exp_annotations:
-              summary: RabbitMQ node b is low on memory or disk space
+              summary: A RabbitMQ node is low on memory or disk space
               action: Free memory or disk space on the node. Until then, workers poll, and producers cannot dispatch.

@@ -1,5 +1,7 @@
-# Alerting rules for the metrics in docs/production/metrics.md. To test them: promtool test rules rules_test.yaml
+# Alerting rules for the metrics in docs/production/metrics.md, which lists the alert for each incident.
 #
+# A page means that work has stopped. One cause raises one page, so rules exclude the consequences of other alerts.
+# The job label identifies an environment. All workers of a namespace must share it, and every aggregation keeps it.
 # One worker reports queue_depth and queue_oldest_age for the whole fleet, so aggregate them with max, never sum.
 # The bound of the 10-second bucket is 10.0 in a scrape and 10 over OTLP, so the rules match both.
 # A process is identified by instance, or by service_instance_id in OTLP receivers such as VictoriaMetrics.
@@ -7,73 +9,197 @@ groups:
   - name: actorjobs
     rules:
       - record: actorjobs:runs:rate5m
-        expr: sum by (actorjobs_queue_name, actorjobs_job_name, actorjobs_run_state) (rate(actorjobs_runs_total[5m]))
+        expr: sum by (job, actorjobs_queue_name, actorjobs_job_name, actorjobs_run_state) (rate(actorjobs_runs_total[5m]))
       - record: actorjobs:queue_wait:p95_5m
         expr: >-
           histogram_quantile(0.95,
-            sum by (actorjobs_queue_name, le) (rate(actorjobs_queue_wait_duration_seconds_bucket[5m])))
+            sum by (job, actorjobs_queue_name, le) (rate(actorjobs_queue_wait_duration_seconds_bucket[5m])))
       - record: actorjobs:queue_wait:over_10s_5m
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[5m]))
-            / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[5m]))
+          1 - sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[5m]))
+            / sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[5m]))
       - record: actorjobs:queue_wait:over_10s_30m
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[30m]))
-            / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[30m]))
+          1 - sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[30m]))
+            / sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[30m]))
       - record: actorjobs:queue_wait:over_10s_1h
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[1h]))
-            / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[1h]))
+          1 - sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[1h]))
+            / sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[1h]))
       - record: actorjobs:queue_wait:over_10s_6h
         expr: >-
-          1 - sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[6h]))
-            / sum by (actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[6h]))
+          1 - sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_bucket{le=~"10(.0)?"}[6h]))
+            / sum by (job, actorjobs_queue_name) (rate(actorjobs_queue_wait_duration_seconds_count[6h]))
+      - record: actorjobs:workers:count
+        expr: count by (job) (count by (job, instance, service_instance_id) (actorjobs_worker_slots_limit))
+      - record: actorjobs:lease_failing
+        expr: max by (job, instance, service_instance_id) (actorjobs_worker_errors{actorjobs_worker_component="lease"}) > 0
+      - record: actorjobs:queue_failing
+        expr: >-
+          label_replace(actorjobs_worker_errors{actorjobs_worker_component=~"queue .+"} > 0,
+            "actorjobs_queue_name", "$1", "actorjobs_worker_component", "queue (.+)")
+      # The slots of a worker that cannot claim runs are not spare capacity.
       - record: actorjobs:slots_busy:ratio
         expr: >-
-          sum by (actorjobs_queue_name) (actorjobs_worker_slots{actorjobs_slot_state="busy"})
-            / sum by (actorjobs_queue_name) (actorjobs_worker_slots_limit)
+          sum by (job, actorjobs_queue_name) (actorjobs_worker_slots{actorjobs_slot_state="busy"})
+            / sum by (job, actorjobs_queue_name) (
+              actorjobs_worker_slots_limit
+              unless on (job, instance, service_instance_id) actorjobs:lease_failing
+              unless on (job, instance, service_instance_id, actorjobs_queue_name) actorjobs:queue_failing)
+      # A worker that restarts during an outage reports nothing. This rule therefore reads its own last result, and
+      # holds until a worker has a lease again.
+      - record: actorjobs:database_unreachable
+        expr: >-
+          (group by (job) (actorjobs:lease_failing) or actorjobs:database_unreachable)
+          unless on (job) (
+            actorjobs_worker_slots_limit unless on (job, instance, service_instance_id) actorjobs:lease_failing)
+      - record: actorjobs:broker_unreachable
+        expr: >-
+          max by (job) (
+            actorjobs_broker_connected and on (job, instance, service_instance_id) actorjobs_worker_slots_limit) == 0
+      # The range bridges the gap while another worker takes over the reporting.
+      - record: actorjobs:oldest_age:max
+        expr: >-
+          max by (job, actorjobs_queue_name, actorjobs_wait_reason) (last_over_time(actorjobs_queue_oldest_age_seconds[2m]))
+          unless on (job) actorjobs:database_unreachable
+      # Due runs have no worker or no free slot, or published jobs have no worker to record them. A saturated queue
+      # stays below 100%, because its slots are briefly free between runs.
+      - record: actorjobs:queue_stuck
+        expr: >-
+          group by (job, actorjobs_queue_name) (
+            actorjobs:oldest_age:max{actorjobs_wait_reason="no_worker"} > 300
+            or (actorjobs:oldest_age:max{actorjobs_wait_reason!~"paused|limited|unknown_job"} > 300
+              unless on (job, actorjobs_queue_name) avg_over_time(actorjobs:slots_busy:ratio[5m]) < 0.8)
+            or (last_over_time(actorjobs_queue_depth{actorjobs_queue_state="unrecorded"}[2m]) > 0
+              unless on (job, actorjobs_queue_name) actorjobs_worker_slots_limit
+              unless on (job, actorjobs_queue_name) actorjobs:oldest_age:max{actorjobs_wait_reason="paused"} > 0))
+      # Runs are expected to start late in these queues.
+      - record: actorjobs:queue_stuck_or_limited
+        expr: >-
+          group by (job, actorjobs_queue_name) (
+            actorjobs:queue_stuck or actorjobs:oldest_age:max{actorjobs_wait_reason="limited"} > 10)
 
-      - alert: ActorjobsQueueStuck
-        expr: max by (actorjobs_queue_name) (actorjobs_queue_oldest_age_seconds) > 300
+      - alert: ActorjobsDatabaseUnreachable
+        expr: actorjobs:database_unreachable
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: No worker can renew its lease in the database, so no run can start
+          action: Check the database, and run `actorjobs doctor`. Once it is back, start any workers that have exited.
+      # OTLP has no `up` series, so an environment is expected to have workers if it had any in the last week.
+      - alert: ActorjobsNoWorkers
+        expr: >-
+          (max_over_time(actorjobs:workers:count[7d]) or absent_over_time(actorjobs:workers:count[7d]))
+          unless on (job) actorjobs_worker_slots_limit
+          unless on (job) actorjobs:database_unreachable
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: The oldest run in queue {{ $labels.actorjobs_queue_name }} has been due for {{ $value | humanizeDuration }}
-          action: >-
-            Run `actorjobs runs explain` and `actorjobs doctor`. The queue may be paused, have no worker, or have too
-            few slots for its load.
+          summary: No worker is reporting metrics
+          action: Check that the workers are running, that they can reach the database, and that their metrics arrive.
+      - alert: ActorjobsQueueStuck
+        expr: actorjobs:queue_stuck
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: Queue {{ $labels.actorjobs_queue_name }} has due runs, but no available worker or no free slots
+          action: Run `actorjobs doctor`. Start a worker for the queue, fix its actors, or give it more slots.
+      - alert: ActorjobsBrokerDisconnected
+        expr: actorjobs:broker_unreachable unless on (job) actorjobs:database_unreachable
+        for: 3m
+        labels: { severity: page }
+        annotations:
+          summary: No worker is connected to RabbitMQ, so published jobs cannot arrive
+          action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
+      # If rabbitmq-rules.yaml is loaded, ActorjobsRabbitmqAlarm pages instead.
+      - alert: ActorjobsBrokerBlocked
+        expr: >-
+          max by (job) (actorjobs_broker_blocked) > 0 and on (job) actorjobs:workers:count
+          unless on () actorjobs:rabbitmq_alarm
+        for: 3m
+        labels: { severity: page }
+        annotations:
+          summary: RabbitMQ is low on memory or disk space and is blocking publishers
+          action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
+
+      - alert: ActorjobsUnknownJob
+        expr: max by (job, actorjobs_queue_name) (actorjobs:oldest_age:max{actorjobs_wait_reason="unknown_job"}) > 300
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: Runs in queue {{ $labels.actorjobs_queue_name }} need a job or a version that no worker has
+          action: Run `actorjobs doctor`. Deploy the job to the queue's workers, or cancel its runs.
+      - alert: ActorjobsRunsNotClaimed
+        expr: >-
+          max by (job, actorjobs_queue_name) (
+            actorjobs:oldest_age:max{actorjobs_wait_reason!~"paused|limited|unknown_job"}) > 300
+          unless actorjobs:queue_stuck
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: Runs in queue {{ $labels.actorjobs_queue_name }} are waiting although it has free slots
+          action: Run `actorjobs runs explain` and `actorjobs doctor`. A database session may hold locks on the runs.
+      # Without a lease, a worker's other components fail too. A broker policy affects no run, and may be impossible to
+      # remove. A web process can have its own job label, so a broker outage in any environment excludes it.
+      - alert: ActorjobsComponentFailing
+        expr: >-
+          count by (job, actorjobs_worker_component) (
+            actorjobs_worker_errors{actorjobs_worker_component="lease"} > 0
+            or (actorjobs_worker_errors{actorjobs_worker_component!~"broker policy.*"} > 0
+              unless on (job, instance, service_instance_id) actorjobs:lease_failing
+              unless on (job, actorjobs_worker_component) (
+                actorjobs:queue_failing and on (job, actorjobs_queue_name) actorjobs:queue_stuck))
+            or (label_replace(actorjobs_broker_connected == 0, "actorjobs_worker_component", "broker", "job", ".*")
+              unless on () actorjobs:broker_unreachable))
+          unless on (job) actorjobs:database_unreachable
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ $value }} of the processes"
+          action: Check the logs and run `actorjobs doctor`. The component recovers once the cause is fixed.
+      - alert: ActorjobsMetricsAbsent
+        expr: actorjobs:workers:count unless on (job) actorjobs_queue_depth unless on (job) actorjobs:database_unreachable
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: Workers are running, but none reports the queue depth
+          action: Give all workers of a namespace the same job label. Check their logs for a failing backlog query.
       # The SLO is that 99% of runs start within 10 s of being due, over 30 days. Each alert uses two windows, so that
       # it resolves soon after the problem does (https://sre.google/workbook/alerting-on-slos/).
       - alert: ActorjobsQueueLatencyFastBurn
-        expr: actorjobs:queue_wait:over_10s_5m > 14.4 * 0.01 and actorjobs:queue_wait:over_10s_1h > 14.4 * 0.01
+        expr: >-
+          actorjobs:queue_wait:over_10s_5m > 14.4 * 0.01 and actorjobs:queue_wait:over_10s_1h > 14.4 * 0.01
+          unless max_over_time(actorjobs:queue_stuck_or_limited[5m])
         for: 2m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of runs in queue {{ $labels.actorjobs_queue_name }} wait longer than 10 s"
           action: Add workers, or pause the producer. At this rate, the monthly error budget runs out in two days.
       - alert: ActorjobsQueueLatencySlowBurn
-        expr: actorjobs:queue_wait:over_10s_30m > 6 * 0.01 and actorjobs:queue_wait:over_10s_6h > 6 * 0.01
+        expr: >-
+          actorjobs:queue_wait:over_10s_30m > 6 * 0.01 and actorjobs:queue_wait:over_10s_6h > 6 * 0.01
+          unless max_over_time(actorjobs:queue_stuck_or_limited[30m])
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of runs in queue {{ $labels.actorjobs_queue_name }} wait longer than 10 s"
           action: Give the queue more slots. At this rate, the monthly error budget runs out in five days.
       - alert: ActorjobsSlotsExhausted
-        expr: actorjobs:slots_busy:ratio > 0.95
+        expr: actorjobs:slots_busy:ratio > 0.95 unless actorjobs:queue_stuck
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: Over 95% of the slots of queue {{ $labels.actorjobs_queue_name }} have been busy for 15 minutes
           action: Run `actorjobs queues scale`, or add workers. Check whether the jobs have become slower.
       - alert: ActorjobsScheduleOverdue
-        expr: max (actorjobs_schedule_overdue_seconds) > 60
+        expr: max by (job) (actorjobs_schedule_overdue_seconds) > 60
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: A schedule is overdue by {{ $value | humanizeDuration }}
           action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
       - alert: ActorjobsRetentionOverdue
-        expr: max (actorjobs_retention_overdue_seconds) > 3600
+        expr: max by (job) (actorjobs_retention_overdue_seconds) > 3600
         for: 30m
         labels: { severity: ticket }
         annotations:
@@ -83,7 +209,7 @@ groups:
       # alerts on single events therefore count the full value of a series that had no samples in the preceding hour.
       - alert: ActorjobsDeadLetters
         expr: >-
-          sum by (actorjobs_queue_name, actorjobs_job_name) (
+          sum by (job, actorjobs_queue_name, actorjobs_job_name) (
             (max_over_time(actorjobs_dead_letters_total[15m])
               unless last_over_time(actorjobs_dead_letters_total[1h] offset 15m))
             or increase(actorjobs_dead_letters_total[15m])) > 0
@@ -93,17 +219,17 @@ groups:
           action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
       - alert: ActorjobsHighDeadLetterRate
         expr: >-
-          sum by (actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state="dead_lettered"})
-            / sum by (actorjobs_job_name) (actorjobs:runs:rate5m) > 0.1
-          and sum by (actorjobs_job_name) (actorjobs:runs:rate5m) * 300 >= 20
+          sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state="dead_lettered"})
+            / sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m) > 0.1
+          and sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m) * 300 >= 20
         for: 10m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.actorjobs_job_name }} runs are being dead-lettered"
           action: A service that the job depends on is probably down. Pause the queue until it recovers.
       - alert: ActorjobsLeasesLost
         expr: >-
-          sum by (actorjobs_queue_name, actorjobs_job_name) (
+          sum by (job, actorjobs_queue_name, actorjobs_job_name) (
             (max_over_time(actorjobs_leases_lost_total[15m])
               unless last_over_time(actorjobs_leases_lost_total[1h] offset 15m))
             or increase(actorjobs_leases_lost_total[15m])) > 0
@@ -113,7 +239,7 @@ groups:
           action: Check for workers that ran out of memory, and for hosts that went down.
       - alert: ActorjobsStaleSettles
         expr: >-
-          sum (
+          sum by (job) (
             (max_over_time(actorjobs_settles_stale_total[15m])
               unless last_over_time(actorjobs_settles_stale_total[1h] offset 15m))
             or increase(actorjobs_settles_stale_total[15m])) > 0
@@ -124,54 +250,14 @@ groups:
       - alert: ActorjobsLoopBlocked
         expr: >-
           histogram_quantile(0.99,
-            sum by (instance, service_instance_id, le) (rate(actorjobs_worker_loop_lag_seconds_bucket[5m]))) > 0.5
+            sum by (job, instance, service_instance_id, le) (rate(actorjobs_worker_loop_lag_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
           summary: The event loop of {{ or $labels.instance $labels.service_instance_id }} lags by more than 0.5 s
           action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
-      - alert: ActorjobsBrokerBlocked
-        expr: max by (instance, service_instance_id) (actorjobs_broker_blocked) > 0
-        for: 1m
-        labels: { severity: page }
-        annotations:
-          summary: RabbitMQ is low on memory or disk space and is blocking {{ or $labels.instance $labels.service_instance_id }}
-          action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
-      - alert: ActorjobsBrokerDisconnected
-        expr: min by (instance, service_instance_id) (actorjobs_broker_connected) < 1
-        for: 2m
-        labels: { severity: page }
-        annotations:
-          summary: "{{ or $labels.instance $labels.service_instance_id }} has no connection to RabbitMQ"
-          action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
-      # A broker policy affects no run, and may be impossible to remove.
-      - alert: ActorjobsComponentFailing
-        expr: >-
-          max by (instance, service_instance_id, actorjobs_worker_component) (
-            actorjobs_worker_errors{actorjobs_worker_component!~"broker policy.*"}) > 0
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ or $labels.instance $labels.service_instance_id }}"
-          action: Check the worker's log and run `actorjobs doctor`. The component recovers once the cause is fixed.
-      - alert: ActorjobsMetricsAbsent
-        expr: count (actorjobs_worker_slots_limit) > 0 unless count (actorjobs_queue_depth) > 0
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: Workers are running, but none reports the queue depth
-          action: The query that counts runs is failing or timing out. Check the workers' logs.
-      - alert: ActorjobsNoWorkers
-        expr: absent(actorjobs_worker_slots_limit)
-        for: 5m
-        labels: { severity: page }
-        annotations:
-          summary: No worker is reporting metrics
-          action: >-
-            Check that the workers are running and that Prometheus can reach them. Workers also report the queue
-            metrics, so no other alert will fire.
       - alert: ActorjobsMetricsOverflow
-        expr: count ({__name__=~"(actorjobs|messaging)_.+", otel_metric_overflow!=""}) > 0
+        expr: count by (job) ({__name__=~"(actorjobs|messaging)_.+", otel_metric_overflow!=""}) > 0
         labels: { severity: ticket }
         annotations:
           summary: The number of jobs, queues or tenants exceeds the cardinality limit

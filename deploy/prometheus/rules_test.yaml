@@ -1,27 +1,9 @@
 # promtool test rules rules_test.yaml
-rule_files: [rules.yaml]
+# These tests cover thresholds and rare cases. The incidents are in tests/telemetry/metrics/test_incidents.py.
+rule_files: [rabbitmq-rules.yaml, rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: a stuck queue pages once its oldest run has exceeded the 5-minute threshold for 5 minutes
-    interval: 1m
-    input_series:
-      - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", instance="a"}
-        values: 0+60x30
-      - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="reports", instance="a"}
-        values: 0x30
-    alert_rule_test:
-      - { eval_time: 10m, alertname: ActorjobsQueueStuck, exp_alerts: [] }
-      - eval_time: 11m
-        alertname: ActorjobsQueueStuck
-        exp_alerts:
-          - exp_labels: { severity: page, actorjobs_queue_name: emails }
-            exp_annotations:
-              summary: The oldest run in queue emails has been due for 11m 0s
-              action: >-
-                Run `actorjobs runs explain` and `actorjobs doctor`. The queue may be paused, have no worker, or have too
-                few slots for its load.
-
   - name: a schedule that stays overdue for 5 minutes raises an alert
     interval: 1m
     input_series:
@@ -36,16 +18,6 @@ tests:
             exp_annotations:
               summary: A schedule is overdue by 7m 0s
               action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
-
-  - name: overlapping reports from two workers are not summed
-    interval: 1m
-    input_series:
-      - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", instance="a"}
-        values: 200x30
-      - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", instance="b"}
-        values: 200x30
-    alert_rule_test:
-      - { eval_time: 20m, alertname: ActorjobsQueueStuck, exp_alerts: [] }
 
   - name: slots that stay busy for 15 minutes raise an alert
     interval: 1m
@@ -91,7 +63,7 @@ tests:
               action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
       - { eval_time: 40m, alertname: ActorjobsDeadLetters, exp_alerts: [] }
 
-  - name: a job that dead-letters 20% of its runs pages
+  - name: a job that dead-letters 20% of its runs raises an alert
     interval: 1m
     input_series:
       - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", actorjobs_run_state="succeeded"}
@@ -113,7 +85,7 @@ tests:
       - eval_time: 20m
         alertname: ActorjobsHighDeadLetterRate
         exp_alerts:
-          - exp_labels: { severity: page, actorjobs_job_name: "mail:welcome" }
+          - exp_labels: { severity: ticket, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
               summary: 20% of mail:welcome runs are being dead-lettered
               action: A service that the job depends on is probably down. Pause the queue until it recovers.
@@ -225,46 +197,6 @@ tests:
               summary: The event loop of a lags by more than 0.5 s
               action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
 
-  - name: a disconnected broker and a blocked broker raise alerts
-    interval: 1m
-    input_series:
-      - { series: 'actorjobs_broker_connected{instance="a"}', values: 1x5 0x20 }
-      - { series: 'actorjobs_broker_connected{instance="b"}', values: 1x25 }
-      - { series: 'actorjobs_broker_blocked{instance="a"}', values: 0x25 }
-      - { series: 'actorjobs_broker_blocked{service_instance_id="b"}', values: 0x5 1x20 }
-    alert_rule_test:
-      - { eval_time: 5m, alertname: ActorjobsBrokerDisconnected, exp_alerts: [] }
-      - { eval_time: 5m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
-      - eval_time: 10m
-        alertname: ActorjobsBrokerDisconnected
-        exp_alerts:
-          - exp_labels: { severity: page, instance: a }
-            exp_annotations:
-              summary: a has no connection to RabbitMQ
-              action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
-      - eval_time: 10m
-        alertname: ActorjobsBrokerBlocked
-        exp_alerts:
-          - exp_labels: { severity: page, service_instance_id: b }
-            exp_annotations:
-              summary: RabbitMQ is low on memory or disk space and is blocking b
-              action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
-
-  - name: a component that keeps failing raises an alert, but a brief failure does not
-    interval: 1m
-    input_series:
-      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="rescue", instance="a"}', values: _x5 1x30 }
-      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="rescue", instance="b"}', values: _x5 1x2 _x30 }
-    alert_rule_test:
-      - { eval_time: 8m, alertname: ActorjobsComponentFailing, exp_alerts: [] }
-      - eval_time: 20m
-        alertname: ActorjobsComponentFailing
-        exp_alerts:
-          - exp_labels: { severity: ticket, instance: a, actorjobs_worker_component: rescue }
-            exp_annotations:
-              summary: rescue keeps failing in a
-              action: Check the worker's log and run `actorjobs doctor`. The component recovers once the cause is fixed.
-
   - name: a missing queue depth raises an alert
     interval: 1m
     input_series:
@@ -272,13 +204,13 @@ tests:
       - { series: 'actorjobs_queue_depth{actorjobs_queue_name="emails", actorjobs_queue_state="ready"}', values: 0x5 _x25 }
     alert_rule_test:
       - { eval_time: 5m, alertname: ActorjobsMetricsAbsent, exp_alerts: [] }
-      - eval_time: 20m
+      - eval_time: 25m
         alertname: ActorjobsMetricsAbsent
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
               summary: Workers are running, but none reports the queue depth
-              action: The query that counts runs is failing or timing out. Check the workers' logs.
+              action: Give all workers of a namespace the same job label. Check their logs for a failing backlog query.
 
   - name: many late runs trigger the fast burn alert
     interval: 1m
@@ -292,7 +224,7 @@ tests:
       - eval_time: 75m
         alertname: ActorjobsQueueLatencyFastBurn
         exp_alerts:
-          - exp_labels: { severity: page, actorjobs_queue_name: emails }
+          - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
               summary: 20% of runs in queue emails wait longer than 10 s
               action: Add workers, or pause the producer. At this rate, the monthly error budget runs out in two days.
@@ -323,22 +255,6 @@ tests:
         eval_time: 30m
         exp_samples: [{ labels: "{}", value: 2 }]
 
-  - name: losing all workers pages
-    interval: 1m
-    input_series:
-      - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="a"}', values: 10x5 _x25 }
-    alert_rule_test:
-      - { eval_time: 5m, alertname: ActorjobsNoWorkers, exp_alerts: [] }
-      - eval_time: 20m
-        alertname: ActorjobsNoWorkers
-        exp_alerts:
-          - exp_labels: { severity: page }
-            exp_annotations:
-              summary: No worker is reporting metrics
-              action: >-
-                Check that the workers are running and that Prometheus can reach them. Workers also report the queue
-                metrics, so no other alert will fire.
-
   - name: too many tenants raise an overflow alert
     interval: 1m
     input_series:
@@ -366,3 +282,46 @@ tests:
             exp_annotations:
               summary: The deletion of old runs is overdue by 2h 0m 0s
               action: The database grows until retention catches up. Run `actorjobs doctor`, and check the oldest worker's log.
+
+  - name: a blocked broker pages once, with or without RabbitMQ's own metrics
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="worker", instance="a"}', values: 10x20 }
+      - { series: 'actorjobs_broker_blocked{job="worker", instance="a"}', values: 1x20 }
+      - { series: 'actorjobs_broker_blocked{job="worker", instance="b"}', values: 1x20 }
+      - { series: 'actorjobs_broker_blocked{job="web", instance="c"}', values: 1x20 }
+      - { series: 'rabbitmq_alarms_memory_used_watermark{job="rabbitmq"}', values: _x10 1x10 }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: ActorjobsBrokerBlocked
+        exp_alerts:
+          - exp_labels: { severity: page, job: worker }
+            exp_annotations:
+              summary: RabbitMQ is low on memory or disk space and is blocking publishers
+              action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
+      - { eval_time: 15m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
+
+  - name: workers that have never reported page once, without tickets for RabbitMQ's backlog
+    interval: 1m
+    input_series:
+      - { series: 'rabbitmq_detailed_queue_messages_ready{queue="aj.v2:default:q.mail"}', values: 0+500x30 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS)
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="ActorjobsNoWorkers"}', value: 1 }]
+
+  - name: runs that wait beside free slots raise a ticket
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", actorjobs_wait_reason="queued"}', values: 0+60x20 }
+      - { series: 'actorjobs_worker_slots{actorjobs_queue_name="emails", actorjobs_slot_state="busy"}', values: 1x20 }
+      - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails"}', values: 10x20 }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: ActorjobsRunsNotClaimed, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: ActorjobsRunsNotClaimed
+        exp_alerts:
+          - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
+            exp_annotations:
+              summary: Runs in queue emails are waiting although it has free slots
+              action: Run `actorjobs runs explain` and `actorjobs doctor`. A database session may hold locks on the runs.

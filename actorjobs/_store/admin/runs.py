@@ -25,6 +25,7 @@ from actorjobs._model.run import (
     parse_trace_id,
 )
 from actorjobs._store.admin.logs import fetch_logs
+from actorjobs._store.admin.wait_reasons import WaitReason, measure_waits
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.dependencies.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
 from actorjobs._store.dependencies.graph import is_needed
@@ -246,6 +247,11 @@ class RunStore(Repository):
         """
         query = select(runs).where(*self._context.is_waiting_in(queue)).limit(limit)
         return self._context.fetch_runs(connection, force_index(query, runs, "actorjobs_runs_due"))
+
+    @reads
+    def oldest_ages(self, connection: Connection, queues: Collection[str]) -> Mapping[tuple[str, WaitReason], float]:
+        """Return the age in seconds of the oldest due run, by queue and reason for waiting."""
+        return measure_waits(self._context, connection, queues)
 
     async def due_with_unknown_jobs(self, queue: str, jobs: Collection[str], limit: int) -> Sequence[Run]:
         """Return up to `limit` due runs of the queue whose job is not in `jobs`.

@@ -30,6 +30,7 @@ LONG_SECONDS: Final = (
 SLOT_STATE: Final = "actorjobs.slot.state"
 QUEUED_STATE: Final = "actorjobs.queue.state"
 SWEEP_NAME: Final = "actorjobs.sweep.name"
+WAIT_REASON: Final = "actorjobs.wait.reason"
 WORKER_COMPONENT: Final = "actorjobs.worker.component"
 SWEEP_OUTCOME: Final = "actorjobs.sweep.outcome"
 MESSAGE_OUTCOME: Final = "actorjobs.message.outcome"
@@ -173,7 +174,13 @@ QUEUE_DEPTH = _gauge(
     is_global=True,
 )
 OLDEST_AGE = _gauge(
-    "actorjobs.queue.oldest_age", "s", "Time since the oldest ready run became due", *_QUEUE, is_global=True
+    "actorjobs.queue.oldest_age",
+    "s",
+    "Time since the oldest ready run became due, by its reason for waiting: paused, no_worker, unknown_job, "
+    "limited or queued",
+    *_QUEUE,
+    WAIT_REASON,
+    is_global=True,
 )
 SCHEDULE_OVERDUE = _gauge(
     "actorjobs.schedule.overdue", "s", "Delay of the most overdue schedule, or 0 if all are on time", is_global=True
@@ -197,7 +204,7 @@ LOOP_LAG = _histogram("actorjobs.worker.loop.lag", "Event loop lag of a worker, 
 WORKER_ERRORS = _gauge(
     "actorjobs.worker.errors",
     "{state}",
-    "1 if a worker component (heartbeat, queue or maintenance task) is failing, otherwise 0. See the worker's log",
+    "1 if a worker component (such as its lease or a queue) is failing, otherwise 0. See the worker's log",
     WORKER_COMPONENT,
 )
 SWEEPS = _counter(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 import subprocess
 from pathlib import Path
 from types import ModuleType
@@ -14,6 +15,7 @@ import yaml
 
 from actorjobs.telemetry._metrics.catalog import METRICS
 from tests.telemetry.support import promql
+from tests.telemetry.support.incidents import INCIDENTS
 from tests.telemetry.support.prometheus import Programs
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
@@ -119,7 +121,7 @@ def test_every_metric_is_on_a_panel() -> None:
 
 
 def test_every_metric_of_a_rule_exists() -> None:
-    recorded = frozenset(rule["record"] for rule in rules() if "record" in rule)
+    recorded = frozenset(rule["record"] for file in RULE_FILES for rule in rules(file) if "record" in rule)
     for rule in rules():
         promql.check(rule["expr"], recorded)
 
@@ -137,7 +139,14 @@ def test_every_rule_is_tested(file: Path) -> None:
     tests = yaml.safe_load(file.with_stem(f"{file.stem}_test").read_text())["tests"]
     fired = {case["alertname"] for test in tests for case in test.get("alert_rule_test", ()) if case["exp_alerts"]}
     quiet = {case["alertname"] for test in tests for case in test.get("alert_rule_test", ()) if not case["exp_alerts"]}
-    assert fired == quiet == {rule["alert"] for rule in rules(file) if "alert" in rule}
+    by_incident = {alert.name for incident in INCIDENTS for alert in incident.alerts}
+    assert {rule["alert"] for rule in rules(file) if "alert" in rule} <= (fired & quiet) | by_incident
+
+
+@pytest.mark.parametrize("file", RULE_FILES, ids=lambda file: file.name)
+def test_every_aggregation_keeps_environments_apart(file: Path) -> None:
+    for rule in rules(file):
+        assert not re.search(r"\b(sum|min|max|avg|count|group) ?(\(|by \((?!job\b))", rule["expr"]), rule["expr"]
 
 
 @pytest.mark.parametrize("subcommand", ["check", "test"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -34,6 +35,8 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.server("victoria
 WAIT_SECONDS = 400
 UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
 """Counters that stay at 0, because the workload does not trigger them."""
+INCIDENT_SELECTOR = re.compile(r'^actorjobs:\w+_(failing|unreachable|stuck|alarm)|component=~?"(lease|queue)')
+"""Matches the selectors that have no data while the workers are healthy."""
 
 
 @dataclass(frozen=True)
@@ -111,11 +114,6 @@ def firing(alert: str) -> str:
     return f'ALERTS{{alertname=~"{alert}", alertstate="firing"}}'
 
 
-def firing_on_worker(alert: str, *, queue: str) -> str:
-    worker = f'actorjobs_worker_slots_limit{{actorjobs_queue_name="{queue}"}}'
-    return f"{firing(alert)} and on (instance, service_instance_id) {worker}"
-
-
 def find_selectors(queries: list[str]) -> set[str]:
     """Return each selector with its label matchers, but without its offset."""
     return {str(selector).partition(" offset ")[0] for query in queries for selector in promql.selectors(query)}
@@ -124,6 +122,7 @@ def find_selectors(queries: list[str]) -> set[str]:
 async def test_every_panel_and_selector_has_data(deployment: Deployment, broker_url: str) -> None:
     panels = [expand_variables(expression) for name in NAMES for expression in expressions(name)]
     selectors = find_selectors([*panels, *(rule["expr"] for rule in rules())])
+    selectors = {selector for selector in selectors if not INCIDENT_SELECTOR.search(selector)}
     counters = {metric.prometheus_name for metric in METRICS if metric.kind == "counter"} - UNEXERCISED
     variables = {"ACTORJOBS_BROKER_URL": broker_url, "OTEL_RESOURCE_ATTRIBUTES": "service.instance.id=pod,region=eu"}
     async with deployment.client(), deployment.worker(0, "--processes=2", **variables):
@@ -174,9 +173,9 @@ async def test_broker_faults_fire_their_alerts(deployment: Deployment, tmp_path:
         await node.set_alarm(True)
         await fleet.feed.dispatch(0)  # RabbitMQ blocks a connection only when it publishes.
         await deployment.expect(
-            firing_on_worker("ActorjobsBrokerBlocked", queue="reports"),
-            firing_on_worker("ActorjobsBrokerDisconnected", queue="emails"),
-            f"count ({firing('ActorjobsBroker.+')}) == 2",
+            firing("ActorjobsBrokerBlocked"),
+            'ALERTS{alertname="ActorjobsComponentFailing", actorjobs_worker_component="broker"}',
+            f"count ({firing('ActorjobsBroker.+')}) == 1",
         )
 
         proxy.heal()

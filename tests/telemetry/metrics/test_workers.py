@@ -87,6 +87,27 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
 
 
+async def test_age_is_reported_by_reason_for_waiting(make_runtime: MakeRuntime) -> None:
+    measured = Measured()
+
+    def reasons() -> set[tuple[str, str]]:
+        ages = measured.values("actorjobs.queue.oldest_age", QUEUE, "actorjobs.wait.reason")
+        return {series for series, age in ages.items() if age}
+
+    async with make_runtime(measured, meter_provider=None, queues={"work": 2, "other": 1}).client() as client:
+        await client.limits.pause("tenant=unpaid")
+        await client.limits.set("tenant=trial", concurrency=1)
+        await latched.options(tenant="unpaid").dispatch(Work())
+        await client.dispatch_many([latched.options(tenant="trial").envelope(Work(n=n)) for n in range(2)])
+        await latched.options(queue="other").dispatch(Work())
+        await blocking.dispatch(Work())
+    async with make_runtime(measured, jobs=[latched], context=Latch, grace=0) as runtime:
+        expected = {("work", "paused"), ("work", "limited"), ("work", "unknown_job"), ("other", "no_worker")}
+        await measured.until(lambda: reasons() == expected)
+        await runtime.dispatch_many([latched.envelope(Work(n=n)) for n in range(2)])
+        await measured.until(lambda: reasons() == {*expected, ("work", "queued")})
+
+
 @pytest.mark.slow
 async def test_one_worker_reports_the_backlog_and_another_takes_over(make_runtime: MakeRuntime) -> None:
     """Each runtime has its own provider, as separate processes would."""

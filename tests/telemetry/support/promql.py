@@ -49,10 +49,11 @@ def check(expression: str, recorded: frozenset[str] = frozenset()) -> None:
     assert vector_selectors, f"no metric in {expression}"
     for selector in vector_selectors:
         if selector.name in recorded:
-            labels |= {label(name) for metric in METRICS for name in metric.attributes}
+            labels |= {label(name) for metric in METRICS for name in metric.attributes} | BUILTIN_LABELS
             continue
         if selector.name is None:  # A name pattern selects all metrics.
             assert {matcher.name for matcher in selector.matchers.matchers} == {"__name__", OVERFLOW}
+            labels |= BUILTIN_LABELS
             continue
         assert selector.name in series, f"no metric {selector.name}: {expression}"
         available = {label(name) for name in series[selector.name].attributes} | BUILTIN_LABELS

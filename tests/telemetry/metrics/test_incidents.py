@@ -1,0 +1,82 @@
+"""Each incident raises exactly its documented alerts, on series from real workers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from actorjobs._runtime import metrics as runtime_metrics
+from tests.brokers.topologies import forget
+from tests.telemetry.metrics.test_dashboards import RULE_FILES
+from tests.telemetry.support.incidents import INCIDENTS, QUEUES, Incident, Scene, limited, work
+from tests.telemetry.support.prometheus import ROOT, Programs
+from tests.telemetry.support.recording import format_labels
+
+
+def format_table() -> str:
+    lines = ["| Incident | Expected | Alert |", "|---|---|---|"]
+    for incident in INCIDENTS:
+        if incident.alerts:
+            alert = incident.alerts[0]
+            scope = " per queue" if alert.queue else ""
+            lines.append(f"| {incident.description} | One {alert.severity}{scope} | `{alert.name}` |")
+        else:
+            lines.append(f"| {incident.description} | No alert | - |")
+    return "\n".join(lines)
+
+
+def build_checks(incident: Incident, minutes: int) -> list[dict[str, Any]]:
+    """Expect the incident's alerts to be firing at the end, and no others at any time."""
+    names = ("job", "alertname", "severity", "actorjobs_queue_name")
+    labels = [dict(zip(names, ("production", *alert), strict=True)) for alert in incident.alerts]
+    samples = [{"labels": format_labels(alert), "value": 1} for alert in labels]
+    firing = 'ALERTS{alertstate="firing"}'
+    return [
+        {"expr": f"count by ({', '.join(names)}) ({alerts})", "eval_time": f"{minutes - 1}m", "exp_samples": samples}
+        for alerts in (firing, f"max_over_time({firing}[{minutes}m])")
+    ]
+
+
+def test_documentation_lists_every_incident() -> None:
+    assert f"\n\n{format_table()}\n\n" in (ROOT / "docs/production/metrics.md").read_text(encoding="utf-8")
+
+
+@pytest.fixture
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runtime_metrics, "POLL_INTERVAL", 0.1)
+    monkeypatch.setattr(runtime_metrics, "BACKLOG_SECONDS", 0.2)
+    monkeypatch.setattr(runtime_metrics, "BACKOFF_FACTOR", 2)
+    monkeypatch.setattr(runtime_metrics, "STALE_SECONDS", 5)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_intervals")
+@pytest.mark.parametrize("incident", INCIDENTS, ids=lambda incident: incident.cause.__name__)
+async def test_incident_raises_exactly_its_alerts(
+    incident: Incident, prometheus_programs: Programs, postgres_url: str, rabbitmq_server: str, tmp_path: Path
+) -> None:
+    namespace = f"incident-{uuid4().hex[:12]}"
+    options = {"namespace": namespace, "jobs": [work, limited], "queues": {"default": 1}, "grace": 0}
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(forget, rabbitmq_server, namespace, QUEUES)
+        scene = Scene(stack, postgres_url, rabbitmq_server, options)
+        await scene.set_up()
+        await incident.cause(scene)
+
+    checks = build_checks(incident, len(scene.minutes))
+    tests = [
+        {"interval": "1m", "input_series": list(scene.input_series(otlp=otlp)), "promql_expr_test": checks}
+        for otlp in (False, True)
+    ]
+    path = tmp_path / "incident.yaml"
+    path.write_text(json.dumps({"rule_files": [str(file) for file in RULE_FILES], "tests": tests}))
+    command = [prometheus_programs.promtool, "test", "rules", str(path)]
+    completed = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
