@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -87,7 +88,8 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
 
 
-async def test_age_is_reported_by_reason_for_waiting(make_runtime: MakeRuntime) -> None:
+async def test_age_is_reported_by_reason_for_waiting(make_runtime: MakeRuntime, every_url: str) -> None:
+    make_runtime = partial(make_runtime, store=every_url)
     measured = Measured()
 
     def reasons() -> set[tuple[str, str]]:
