@@ -42,6 +42,13 @@ def require_posix(option: str) -> None:
         raise InvalidOption(f"{option} requires Linux or macOS, but this is Windows. Remove it, or use WSL or Docker.")
 
 
+def listen_on_all_interfaces(port: int) -> socket.socket:
+    """Return a TCP socket that listens on IPv4 and, if the kernel supports it, on IPv6."""
+    if socket.has_dualstack_ipv6():  # The host needs no IPv6 address for this.
+        return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    return socket.create_server(("0.0.0.0", port))
+
+
 def register_at_fork(**hooks: Callable[[], object]) -> None:
     """Call `os.register_at_fork`, if it exists."""
     if sys.platform != "win32" and hasattr(os, "register_at_fork"):

@@ -17,3 +17,10 @@ def free_port() -> int:
         port = random.SystemRandom().randrange(20000, 30000, 2)
         with suppress(OSError), socket.create_server(("", port)), socket.create_server(("", port + 1)):
             return port
+
+
+def list_loopback_hosts() -> list[str]:
+    """Return this host's loopback addresses, formatted for URLs."""
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return ["127.0.0.1", "[::1]"]
+    return ["127.0.0.1"]

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 
+from actorjobs._support.platform import listen_on_all_interfaces
 from actorjobs.errors import InvalidOption
 
 REQUEST_TIMEOUT = 5.0
@@ -39,7 +40,7 @@ async def health_server(port: int | None, is_ready: Callable[[], bool]) -> Async
         writer.close()
 
     try:
-        server = await asyncio.start_server(serve, "0.0.0.0", port, limit=MAX_LINE_LENGTH)
+        server = await asyncio.start_server(serve, sock=listen_on_all_interfaces(port), limit=MAX_LINE_LENGTH)
     except OSError as error:
         raise InvalidOption(f"Cannot listen on health port {port}: {error.strerror or error}.") from None
     try:

@@ -3,40 +3,38 @@
 from __future__ import annotations
 
 import re
-import socket
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 
+from actorjobs._support.platform import listen_on_all_interfaces
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import get_meters
-from tests.support.ports import free_port
+from tests.support.ports import free_port, list_loopback_hosts
 from tests.telemetry.support import promql
 from tests.telemetry.support.prometheus import fetch
 
 
 def test_port_in_use_raises_a_clear_error() -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
+    with listen_on_all_interfaces(0) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(InvalidOption, match=f"Cannot listen on metrics port {port}: Address already in use"):
-            metrics_prometheus.MetricsServer(port=port, host="127.0.0.1").start()
+            metrics_prometheus.MetricsServer(port=port).start()
 
 
 def test_existing_meter_provider_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", MeterProvider())
     port = free_port()
     with pytest.raises(InvalidOption, match="has a meter provider"):
-        metrics_prometheus.MetricsServer(port=port, host="127.0.0.1").start()
+        metrics_prometheus.MetricsServer(port=port).start()
     with pytest.raises(OSError, match="refused"):
         fetch(f"http://127.0.0.1:{port}/metrics")
 
 
 def test_server_serves_metrics_until_stopped() -> None:
-    server = metrics_prometheus.MetricsServer(port=free_port(), host="127.0.0.1")
+    server = metrics_prometheus.MetricsServer(port=free_port())
     reader = server.start()
     provider = MeterProvider(metric_readers=[reader])
     meters = get_meters(provider)
@@ -45,6 +43,8 @@ def test_server_serves_metrics_until_stopped() -> None:
     url = f"http://127.0.0.1:{server.port}/metrics"
     [line] = [line for line in fetch(url).splitlines() if line.startswith("actorjobs_retries_total{")]
     assert line.endswith(" 3.0")
+    for host in list_loopback_hosts():
+        assert line in fetch(f"http://{host}:{server.port}/metrics")
     provider.shutdown()
     server.stop()
     server.stop()  # Stopping is idempotent.
