@@ -22,11 +22,12 @@ async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] 
     Returns:
         The counts by queue.
     """
-    queues = dict((await store.queues.backlog()).queues)
+    backlog = await store.queues.backlog()
+    queues = dict(backlog.queues)
     for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
         counts = queues.get(name, QueueCounts())
         queues[name] = replace(counts, unrecorded=unrecorded)
-    return Backlog(queues=dict(sorted(queues.items())))
+    return replace(backlog, queues=dict(sorted(queues.items())))
 
 
 async def list_queues(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Sequence[QueueInfo]:

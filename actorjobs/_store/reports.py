@@ -92,9 +92,16 @@ class QueueCounts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backlog:
-    """The run counts of a store, by queue."""
+    """The run counts of a store.
+
+    Attributes:
+        queues: The counts by queue.
+        scheduled: The number of runs in the `scheduled` state. This includes due runs,
+            which keep that state until they are claimed.
+    """
 
     queues: Mapping[str, QueueCounts] = field(default_factory=dict[str, QueueCounts])
+    scheduled: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

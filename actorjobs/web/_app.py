@@ -22,7 +22,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
@@ -220,7 +220,7 @@ class Dashboard:
             routes.append(Route(path, self._wrap_page(path, handler), methods=list(methods)))
         for endpoint in api.ENDPOINTS:
             routes.append(Route(api.PREFIX + endpoint.path, self._wrap_endpoint(endpoint), methods=[endpoint.method]))
-        self._app: ASGIApp = Starlette(
+        self._app = Starlette(
             routes=routes,
             exception_handlers={
                 HTTPException: _handle_routing_error,
@@ -228,6 +228,8 @@ class Dashboard:
                 ActorJobsError: _handle_authentication_error,
             },
         )
+        # These redirects have absolute URLs, to which nginx would add the prefix a second time.
+        self._app.router.redirect_slashes = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection and add security headers to the response.
@@ -248,6 +250,8 @@ class Dashboard:
 
         if scope["type"] == "http" and "litestar_app" in scope:
             scope = _fix_litestar_scope(scope)
+        if scope["type"] == "http" and scope["path"] == scope.get("root_path"):
+            scope = {**scope, "path": f"{scope['path']}/"}
         await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
 
     def close_streams(self) -> None:

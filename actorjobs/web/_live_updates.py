@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
 from typing import Final
 
 from actorjobs._runtime.internals import get_store
@@ -61,10 +60,12 @@ class ChangeFeed:
     async def _poll(self) -> str:
         async with self._lock:
             if time.monotonic() - self._polled_at >= POLL_INTERVAL:
-                with suppress(ActorJobsError):  # The pages report store errors themselves.
+                try:
                     token = await get_store(self._runtime).runs.change_token()
-                    if token != self._latest_token:
-                        self._on_change()
-                    self._latest_token = token
+                except ActorJobsError:
+                    token = "unavailable"  # An outage is a change too. The pages report it when they refresh.
+                if token != self._latest_token:
+                    self._on_change()
+                self._latest_token = token
                 self._polled_at = time.monotonic()
             return self._latest_token

@@ -48,3 +48,10 @@ def test_diagnostic_commands_do_not_migrate(
     assert cli("db", "upgrade")[0] == 0
     assert cli("doctor")[0] == 0
     assert cli("check", "--against-pending")[0] == 0
+
+
+@pytest.mark.slow
+def test_doctor_prints_only_the_public_fields(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", create_database(REVISIONS[-1], tmp_path))
+    _, output, _ = cli("doctor", "--json")
+    assert {tuple(finding) for finding in json.loads(output)["findings"]} == {("check", "level", "message", "advice")}

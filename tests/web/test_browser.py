@@ -18,6 +18,7 @@ import uvicorn
 import actorjobs as aj
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
+from tests.store.conformance.support import envelope
 from tests.support.waiting import TIMEOUT_SECONDS
 from tests.web.conftest import Order, Shop, order, slow
 
@@ -182,7 +183,7 @@ async def test_page_reports_a_failed_refresh(
     await page.route(is_refresh, fail_request)
     await order.dispatch(Order(id=1))
     await expect(page.locator("#connection-status")).to_contain_text(re.compile(expected), timeout=60_000)
-    await expect(page.locator("h1")).to_contain_text("No issues")
+    await expect(page.locator("h1")).to_have_text("Status unknown", use_inner_text=True)
     await page.unroute(is_refresh)
     await order.dispatch(Order(id=2))
     await expect(page.locator("#connection-status")).to_be_empty(timeout=60_000)
@@ -269,3 +270,16 @@ async def test_pages_pass_accessibility_checks(browser: Browser, site: tuple[Sho
             assert results.violations_count == 0, f"{path} at {width}: {results.generate_report()}"
             assert await page.evaluate("document.documentElement.scrollWidth") <= width, path
         await context.close()
+
+
+@pytest.mark.long
+async def test_long_names_fit_the_table_of_child_runs(page: Page, site: tuple[Shop, str]) -> None:
+    parent = await site[0].finished_run(1)
+    job = "shop.webhook.transport.asynchronous.transport.send_webhook_request"
+    await site[0].runtime.store.dispatches.insert([envelope(job=job, parent=parent.id, tenant="0" * 36)])
+    await page.goto(f"{site[1]}/runs/{parent.id}")
+    for width in (1280, 1440, 1920):
+        await page.set_viewport_size({"width": width, "height": 900})
+        assert await page.locator(".runs").evaluate("table => table.offsetWidth <= table.parentElement.clientWidth")
+        cell = await page.locator("td.job").evaluate("cell => cell.getBoundingClientRect().right")
+        assert await page.locator("td.job a").evaluate("link => link.getBoundingClientRect().right") <= cell

@@ -679,3 +679,19 @@ async def test_malformed_url_in_a_header_is_not_a_server_error(shop: Shop, heade
     await shop.post("/runs/bulk", status)
     await shop.text("/runs", 401)
     await shop.text("/missing", 404)
+
+
+async def test_redaction_notice_is_not_used_as_a_summary(shop: Shop) -> None:
+    run = envelope(job="other:job")
+    await shop.runtime.store.dispatches.insert([run])
+    assert "Redacted because" not in await shop.text("/runs")
+    page = await shop.text(f"/runs/{run.id}")
+    assert re.search(r"<h1>\s*other:job", page)
+    assert page.count("Redacted because") == 1
+
+
+async def test_slashes_cause_no_redirect_that_a_proxy_would_rewrite(shop: Shop) -> None:
+    await shop.text("/runs/", 404)
+    site = httpx.ASGITransport(Dashboard(shop.runtime, authorize=local_user), root_path="/ops/jobs")
+    async with httpx.AsyncClient(transport=site) as browser:
+        assert (await browser.get("http://localhost/ops/jobs")).status_code == 200

@@ -63,6 +63,8 @@ OLD_TRANSACTION_SECONDS: Final = 600.0
 OVERDUE_RETENTION_SECONDS: Final = 3600.0
 CONNECTION_WARNING_RATIO: Final = 0.9
 """The fraction of the server's connection limit above which to warn."""
+MISSING_WORKER: Final = "missing worker"
+BROKER: Final = "broker"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,13 @@ class Finding:
 @dataclass(frozen=True, slots=True)
 class AlertFinding(Finding):
     """A finding for which the dashboard's overview builds its own alert from live data."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Symptom(Finding):
+    """A finding that the dashboard's overview merges with all others of the same cause."""
+
+    cause: str
 
 
 async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: Periods) -> list[Finding]:
@@ -143,7 +152,18 @@ async def _check_retention(store: Store, retention: Periods) -> AsyncIterator[Fi
         yield Finding("retention", "ok", "old runs are deleted on time")
         return
     advice = "The oldest active worker deletes old runs. Start one, or check its log and the load on the database."
-    yield Finding("retention", "warning", f"the deletion of old runs is overdue by {format_duration(seconds)}", advice)
+    message = f"the deletion of old runs is overdue by {format_duration(seconds)}"
+    cause = "retention" if await _has_active_worker(store) else MISSING_WORKER
+    yield Symptom("retention", "warning", message, advice, cause=cause)
+
+
+async def _has_active_worker(store: Store) -> bool:
+    return any(not worker.is_dead for worker in await load_workers(store, await store.now()))
+
+
+def _get_cause(component: str) -> str:
+    """Return the cause of a component's error. All broker connections fail together."""
+    return BROKER if component.startswith(BROKER) else component
 
 
 async def _check_indexes(store: Store) -> AsyncIterator[Finding]:
@@ -239,7 +259,7 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> Asy
     message = f"{len(active) - len(unresponsive)} active, {len(workers) - len(active)} declared dead in the last day"
     has_worker = len(active) > len(unresponsive)
     advice = "" if has_worker else "Start a worker with `actorjobs worker APP`."
-    yield Finding("workers", "ok" if has_worker else "warning", message, advice)
+    yield Symptom("workers", "ok" if has_worker else "warning", message, advice, cause=MISSING_WORKER)
     disabled = dict(startup_errors)
     for worker in active:
         metadata = worker.metadata or WorkerMetadata()
@@ -248,7 +268,9 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> Asy
         for component, error in {**metadata.errors, **unavailable}.items():
             advice = "See the worker's log. It recovers automatically once the cause is fixed."
             if not component.startswith(POLICY_COMPONENT):  # `diagnose_broker` reports these once per queue.
-                yield Finding("workers", "error", f"{worker.id}: {component}: {error}", advice)
+                yield Symptom(
+                    "workers", "error", f"{worker.id}: {component}: {error}", advice, cause=_get_cause(component)
+                )
     for component, error in disabled.items():
         advice = "Fix the error and restart the workers. Other jobs and schedules are not affected."
         yield Finding("workers", "error", f"{component} is disabled: {error}", advice)
@@ -256,11 +278,11 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> Asy
         message = f"{worker.id} has sent no heartbeat for {_heartbeat_age(worker, now):.0f} s: "
         if worker in exited:
             advice = "Any active worker will rescue its runs. To rescue them now, use --repair."
-            yield Finding("workers", "warning", message + "its process has exited", advice)
+            yield Symptom("workers", "warning", message + "its process has exited", advice, cause=MISSING_WORKER)
         else:
             message += "it has exited, has stalled, or cannot write to the store"
             advice = f"See its log. If process {worker.pid} is stuck, kill it so that its runs are rescued."
-            yield Finding("workers", "error", message, advice)
+            yield Symptom("workers", "error", message, advice, cause=MISSING_WORKER)
 
 
 def _heartbeat_age(worker: WorkerInfo, now: datetime) -> float:
@@ -274,7 +296,7 @@ async def _check_lost_runs(store: Store) -> AsyncIterator[Finding]:
         return
     count = f"{len(lost)}+ runs" if len(lost) == MAX_RUNS else plural(len(lost), "run")
     message = f"{count} claimed by dead workers (oldest: {lost[0].fence.run_id})"
-    yield Finding("lost runs", "error", message, "Start a worker or use --repair.")
+    yield Symptom("lost runs", "error", message, "Start a worker or use --repair.", cause=MISSING_WORKER)
 
 
 async def _check_threads(store: Store) -> AsyncIterator[Finding]:
@@ -346,7 +368,7 @@ def _check_queue(
         if status == UNAVAILABLE:
             advice = "Check the errors that the workers report."
         advice += f" For details: actorjobs runs explain {runs[0].id}"
-        yield Finding(check, "error", f"{plural(len(runs), 'run')} cannot start: {reason}", advice)
+        yield Symptom(check, "error", f"{plural(len(runs), 'run')} cannot start: {reason}", advice, cause=check)
 
 
 def _is_stalled(run: Run, now: datetime) -> bool:
@@ -410,9 +432,14 @@ async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
     ]
     if not overdue:
         yield Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused)")
+    has_active_worker = await _has_active_worker(store)
+    served = {schedule.name for schedule in schedules if has_active_worker and schedule.has_worker}
     for name in sorted(overdue, key=lambda name: -delays[name])[:MAX_SHOWN]:
         advice = f"Start a worker for its application. If the schedule is obsolete: actorjobs schedules pause {name}"
-        yield Finding("schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice)
+        cause = "schedules" if name in served else MISSING_WORKER
+        yield Symptom(
+            "schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice, cause=cause
+        )
     for schedule in failing[:MAX_SHOWN]:
         advice = "The dispatch is retried every 10 seconds. Fix or pause the schedule."
         message = f"{schedule.name} cannot dispatch its run: {schedule.last_error}"
@@ -422,7 +449,7 @@ async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
         more = f" and {len(undeclared) - MAX_SHOWN} more" if len(undeclared) > MAX_SHOWN else ""
         message = f"not declared by any active worker: {', '.join(undeclared[:MAX_SHOWN])}{more}"
         advice = "Start a worker for their application. Schedules removed from the code are deleted within a month."
-        yield Finding("schedules", "warning", message, advice)
+        yield Symptom("schedules", "warning", message, advice, cause=MISSING_WORKER)
 
 
 async def _check_time_zones(store: Store) -> AsyncIterator[Finding]:
@@ -457,13 +484,13 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
             "Check the broker URL, the server, and its limits. Until then, workers poll, which adds up to 1 s of "
             "latency."
         )
-        return [Finding("broker", "error", str(error), advice), *_check_policies(errors)]
+        return [Symptom("broker", "error", str(error), advice, cause=BROKER), *_check_policies(errors)]
     if info is None:
         return _check_policies(errors)
     findings = [Finding("broker", "ok", f"RabbitMQ {info.version} is reachable")]
     for difference in info.differences:
         advice = "Drain and delete any mismatched queues, then run `actorjobs topology apply`."
-        findings.append(Finding("topology", "warning", difference, advice))
+        findings.append(Symptom("topology", "warning", difference, advice, cause="topology"))
     for queue in queues:
         if queue.unrecorded and not active_metadata(workers, queue.name):
             message = (
@@ -479,11 +506,11 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
     if info.is_blocked:
         message = "RabbitMQ is blocking publishers because it is low on memory or disk space"
         advice = "Free up memory or disk space. Until then, workers poll, and producers cannot dispatch."
-        findings.append(Finding("broker", "error", message, advice))
+        findings.append(Symptom("broker", "error", message, advice, cause=BROKER))
     for component, last_error in broker.health.items():
         advice = "Until this is fixed, workers poll, which adds up to 1 s of latency."
         if not component.startswith(POLICY_COMPONENT):
-            findings.append(Finding(component, "error", last_error, advice))
+            findings.append(Symptom(component, "error", last_error, advice, cause=_get_cause(component)))
     return findings + _check_policies({**errors, **info.policies, **broker.health})
 
 

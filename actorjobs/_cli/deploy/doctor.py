@@ -34,7 +34,9 @@ def doctor(
     with acting_as(system_user(), via="cli"):
         findings = [settings, *asyncio.run(_diagnose(runtime, repair=repair))]
     if as_json:
-        print_json({"findings": findings})
+        # Subclasses have fields that are only for the dashboard.
+        public = [Finding(finding.check, finding.level, finding.message, finding.advice) for finding in findings]
+        print_json({"findings": public})
     else:
         for finding in findings:
             _print_finding(finding)

@@ -156,6 +156,7 @@ class QueueStore(Repository):
         due_retries = self._count_in_state(connection, RunState.RETRYING, runs.c.available_at <= now)
         dead = self._count_in_state(connection, RunState.DEAD_LETTERED)
         waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, now=now)
+        scheduled = self._count_scheduled(connection)
         declared = connection.execute(
             select(queues.c.name).where(queues.c.namespace == self._context.namespace)
         ).scalars()
@@ -173,7 +174,7 @@ class QueueStore(Repository):
             )
 
         names = sorted({*map(str, declared), *waiting, *running, *dead})
-        return Backlog(queues={name: build_counts(name) for name in names})
+        return Backlog(queues={name: build_counts(name) for name in names}, scheduled=scheduled)
 
     @reads
     def ready(self, connection: Connection) -> Mapping[str, int]:
@@ -224,6 +225,12 @@ class QueueStore(Repository):
         for index, queue, total, ready, since in map(tuple[Any, ...], connection.execute(union_all(*queries))):
             counts[index][str(queue)] = total, ready, max((now - (since or now)).total_seconds(), 0.0)
         return counts
+
+    def _count_scheduled(self, connection: Connection) -> int:
+        """Count the scheduled runs from the index alone, which has no queue or due time."""
+        query = select(func.count()).select_from(runs).where(runs.c.namespace == self._context.namespace)
+        query = query.where(as_indexed(LISTED_SQL), runs.c.state == RunState.SCHEDULED.value)
+        return int(connection.execute(force_index(query, runs, "actorjobs_runs_listed")).scalar_one())
 
     def _count_in_state(
         self, connection: Connection, state: RunState, *conditions: ColumnElement[bool]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.doctor import AlertFinding
+from actorjobs._admin.diagnostics.doctor import MISSING_WORKER, AlertFinding, Finding, Symptom
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
 from actorjobs._model.run import RunState
 from actorjobs._store.records import AttemptStats, QueueInfo
@@ -27,6 +27,7 @@ CHART_MINUTES: Final = 60
 MAX_VISIBLE_ALERTS: Final = 5
 LATE_SECONDS: Final = 60.0
 """A queue is considered behind if its oldest due run has waited longer than this."""
+MAX_NAMED_QUEUES: Final = 3
 MAX_ANNOTATIONS: Final = 4
 LARGE_BATCH_SIZE: Final = 50
 THROUGHPUT_WINDOW: Final = timedelta(minutes=5)
@@ -44,6 +45,8 @@ class Alert:
         confirmation: The text of a dialog that posts to `action_url`. If it is empty,
             the button is a plain link.
         permission: The permission that is required to see the button.
+        cause: The key by which alerts are merged into one issue, if any.
+        related: The alerts that were merged into this alert.
     """
 
     severity: str
@@ -55,6 +58,8 @@ class Alert:
     action_url: str = ""
     confirmation: str = ""
     permission: Permission = "queues"
+    cause: str = ""
+    related: Sequence[Alert] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +95,7 @@ async def show_overview(ctx: RequestContext) -> Response:
     now = await ctx.data.now()
     rows = await build_queue_rows(ctx)
     queue = next((row.name for row in rows if row.name == ctx.query("queue")), None)
-    alerts = [alert async for alert in _find_alerts(ctx, rows)]
+    alerts = _merge_by_cause([alert async for alert in _find_alerts(ctx, rows)])
     minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
     stats = await ctx.data.recent_stats(CHART_MINUTES)
     queue_stats = [bucket for bucket in stats if queue in (None, bucket.queue)]
@@ -100,6 +105,8 @@ async def show_overview(ctx: RequestContext) -> Response:
         f"{queue or 'All queues'}, per minute since {ctx.render.clock(minutes[0], short=True)}: "
         f"{sum(succeeded)} succeeded, {sum(failed)} failed, {waiting[-1]} waiting now."
     )
+    if None in waiting:
+        description += f" The number of waiting runs is unknown for {plural(waiting.count(None), 'minute')}."
     labels = [f"{at.astimezone(ctx.render.zone):%H:%M}" for at in minutes]
     annotations = await _load_annotations(ctx, queue, minutes)
     return await ctx.render.page(
@@ -110,6 +117,7 @@ async def show_overview(ctx: RequestContext) -> Response:
         finished=sum(bucket.succeeded + bucket.failed for bucket in stats),
         queues=rows,
         selected_queue=queue,
+        has_gaps=None in waiting,
         totals={"succeeded": sum(succeeded), "failed": sum(failed), "waiting": waiting[-1]},
         chart=charts.hour_chart(succeeded, failed, waiting, labels, description, annotations),
         states=await _count_states(ctx, rows),
@@ -167,21 +175,16 @@ def _compute_throughput(stats: Sequence[AttemptStats], now: datetime) -> float:
 
 async def _load_backlog_series(
     ctx: RequestContext, rows: Sequence[QueueRow], queue: str | None, minutes: Sequence[datetime]
-) -> list[int]:
+) -> list[int | None]:
     """Return the number of due runs per minute, ending with the current number.
 
-    A minute without a sample repeats the previous value. Samples are missing when no
-    worker was active or the backlog was very large.
+    A minute without a sample is `None`. Samples are missing when no worker was active,
+    the database was unreachable, or the backlog was very large.
     """
     samples = await ctx.data.waiting_samples(minutes[0])
     overall = {sample.at: sample.waiting for sample in samples if not sample.queue}
     selected = {sample.at: sample.waiting for sample in samples if sample.queue == queue} if queue else overall
-    series: list[int] = []
-    value = 0
-    for at in minutes[:-1]:
-        if at in overall:
-            value = selected.get(at, 0)
-        series.append(value)
+    series = [selected.get(at, 0) if at in overall else None for at in minutes[:-1]]
     return [*series, sum(row.counts.ready for row in rows if queue in (None, row.name))]
 
 
@@ -211,11 +214,15 @@ async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[t
     oldest = format_duration(max((row.counts.oldest_age for row in rows if row.counts.ready), default=0.0))
     day_stats = await ctx.data.last_day_stats()
     causes = len(await load_error_groups(ctx)) if total("dead_lettered") else 0
+    # Each number links to the runs in that state, and a due run keeps its state until it is claimed.
+    scheduled = (await ctx.data.backlog()).scheduled
+    due = max(scheduled - total("scheduled"), 0)
+    queued = max(total("ready") - total("ready_retries") - due, 0)
     return [
-        (RunState.QUEUED, total("ready") - total("ready_retries"), f"oldest {oldest}" if total("ready") else ""),
+        (RunState.QUEUED, queued, f"oldest {oldest}" if queued else ""),
         (RunState.RUNNING, total("running"), f"of {plural(sum(row.slots for row in rows), 'slot')}"),
         (RunState.RETRYING, total("retrying") + total("ready_retries"), ""),
-        (RunState.SCHEDULED, total("scheduled"), ""),
+        (RunState.SCHEDULED, scheduled, f"({format_count(due)} due)" if due else ""),
         (RunState.DEAD_LETTERED, total("dead_lettered"), f"({plural(causes, 'cause')})" if causes else ""),
         (RunState.SUCCEEDED, sum(bucket.succeeded for bucket in day_stats), "in 24 hours"),
     ]
@@ -224,11 +231,8 @@ async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[t
 async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIterator[Alert]:
     """Yield the issues that need attention, most urgent first."""
     pauses = await ctx.data.pause_entries()
-    for row in rows:
-        if not row.slots and (row.counts.ready or row.counts.unrecorded) and not row.is_paused:
-            title = f"No worker is consuming queue {row.name}"
-            text = f"{_describe_backlog(row)} Start a worker for this queue."
-            yield Alert("bad" if row.counts.ready else "warn", "workers", title, text, ctx.render.url("/workers"))
+    async for alert in _find_missing_worker_alerts(ctx, rows):
+        yield alert
     for row in rows:
         if row.is_paused:
             yield _build_paused_queue_alert(row, pauses, ctx)
@@ -238,7 +242,8 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
         if row.is_late and not row.is_paused and row.slots:
             estimate = f" Estimated time to drain: {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
             title = f"Queue {row.name} is behind"
-            yield Alert("warn", "scheduled", title, _describe_backlog(row) + estimate, ctx.render.url("/queues"))
+            text = _describe_backlog([row]) + estimate
+            yield Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
     for schedule in await ctx.data.schedules():
         if schedule.is_paused:
             missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
@@ -257,15 +262,57 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
             yield Alert("bad", "schedules", title, schedule.last_error, ctx.render.url("/schedules"))
     for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
         if finding.level != "ok" and not isinstance(finding, AlertFinding):
-            page = next((path for prefix, path in CHECK_PAGES.items() if finding.check.startswith(prefix)), "/workers")
-            title = finding.check[:1].upper() + finding.check[1:]
-            yield Alert(
-                "bad" if finding.level == "error" else "warn", "errors", title, finding.message, ctx.render.url(page)
-            )
+            yield _build_finding_alert(finding, ctx)
+
+
+def _merge_by_cause(alerts: Sequence[Alert]) -> list[Alert]:
+    """Merge the alerts of each cause into the first, which gets their highest severity."""
+    groups: defaultdict[str | int, list[Alert]] = defaultdict(list)
+    for index, alert in enumerate(alerts):
+        groups[alert.cause or index].append(alert)
+    merged: list[Alert] = []
+    for first, *related in groups.values():
+        severity = "bad" if any(alert.severity == "bad" for alert in related) else first.severity
+        merged.append(replace(first, severity=severity, related=related))
+    return merged
+
+
+async def _find_missing_worker_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIterator[Alert]:
+    """Yield one alert if no worker is active, or if any queues have work but no worker."""
+    stalled = [
+        row for row in rows if not row.slots and not row.is_paused and (row.counts.ready or row.counts.unrecorded)
+    ]
+    if stalled:
+        names = ", ".join(row.name for row in stalled[:MAX_NAMED_QUEUES])
+        if len(stalled) > MAX_NAMED_QUEUES:
+            names += f" and {len(stalled) - MAX_NAMED_QUEUES} more"
+        title = f"No worker is consuming {'queue' if len(stalled) == 1 else 'queues'} {names}"
+        text = f"{_describe_backlog(stalled)} Start a worker."
+    elif all(worker.is_dead for worker in await ctx.data.workers()):
+        title = "No active workers"
+        text = "Nothing will run until you start a worker."
+    else:
+        return
+    severity = "bad" if any(row.counts.ready for row in stalled) else "warn"
+    yield Alert(severity, "workers", title, text, ctx.render.url("/workers"), cause=MISSING_WORKER)
+
+
+def _build_finding_alert(finding: Finding, ctx: RequestContext) -> Alert:
+    page = next((path for prefix, path in CHECK_PAGES.items() if finding.check.startswith(prefix)), "/workers")
+    cause = finding.cause if isinstance(finding, Symptom) else ""
+    subject = finding.check if cause in ("", MISSING_WORKER) else cause
+    return Alert(
+        severity="bad" if finding.level == "error" else "warn",
+        icon="errors",
+        title=subject[:1].upper() + subject[1:],
+        description=finding.message,
+        href=ctx.render.url(page),
+        cause=cause,
+    )
 
 
 def _build_paused_queue_alert(row: QueueRow, pauses: Sequence[AuditEntry], ctx: RequestContext) -> Alert:
-    backlog = f"{_describe_backlog(row)} " if row.counts.ready else ""
+    backlog = f"{_describe_backlog([row])} " if row.counts.ready else ""
     reason = row.settings.reason if row.settings else None
     return Alert(
         severity="warn",
@@ -323,11 +370,12 @@ async def _find_dead_letter_alerts(ctx: RequestContext) -> AsyncIterator[Alert]:
         )
 
 
-def _describe_backlog(row: QueueRow) -> str:
-    ready = row.counts.ready
+def _describe_backlog(rows: Sequence[QueueRow]) -> str:
+    ready = sum(row.counts.ready for row in rows)
     if not ready:
-        return f"Up to {plural(row.counts.unrecorded, 'published job')} may be waiting in RabbitMQ."
-    age = format_duration(row.counts.oldest_age)
+        unrecorded = sum(row.counts.unrecorded for row in rows)
+        return f"Up to {plural(unrecorded, 'published job')} may be waiting in RabbitMQ."
+    age = format_duration(max(row.counts.oldest_age for row in rows))
     if ready == 1:
         return f"1 run has been waiting for {age}."
     return f"{plural(ready, 'run')} are waiting, the oldest for {age}."

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final, cast
 
 from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, AWAITING_RUN, SLEEPING, first_line, format_duration
-from actorjobs._codec.redaction import REDACTED
+from actorjobs._codec.redaction import REDACTED, UNKNOWN
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs.web._render.redaction import value_at
@@ -102,7 +102,7 @@ def _describe_status(run: Run, status: str, pause_reason: str | None, ctx: Reque
 def summarize_payload(payload: Any, display_fields: Sequence[str] = ()) -> list[tuple[str, str]]:
     """Return `(label, value)` for the display fields, or else for the first scalar fields."""
     if not isinstance(payload, Mapping):
-        return [] if payload is None else [("", _format_value(payload))]
+        return [] if payload in (None, REDACTED, UNKNOWN) else [("", _format_value(payload))]
     fields = cast("Mapping[str, Any]", payload)
     if display_fields:
         candidates = [(path, value_at(fields, path)) for path in display_fields]

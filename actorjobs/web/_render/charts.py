@@ -7,7 +7,8 @@ heights are in pixels. Every chart also has a text alternative.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import Final
 
 from markupsafe import Markup
@@ -28,11 +29,12 @@ def sparkline(succeeded: Sequence[int], failed: Sequence[int], description: str,
     totals = [successes + failures for successes, failures in zip(succeeded, failed, strict=True)]
     maximum = max([*totals, 1])
     plot_height = height - 3
-    line = _step_path(succeeded, plot_height, maximum, 2)
+    # A green line along zero would make an outage look healthy.
+    line, area = _step_paths([count or None for count in succeeded], plot_height, maximum, 2)
     return Markup(
         '<svg class="bars" role="img" aria-label="{description}" viewBox="0 0 {width} {height}" height="{height}" '
         'preserveAspectRatio="none"><path class="ground" d="M0 {baseline}H{width}"/>'
-        '<path class="calm" d="{line}V{bottom}H0z"/><path class="cap" d="{outline}"/>'
+        '<path class="calm" d="{area}"/><path class="cap" d="{line}"/>'
         '<path class="bad" d="{failed}"/></svg>'
     ).format(
         description=description,
@@ -40,8 +42,7 @@ def sparkline(succeeded: Sequence[int], failed: Sequence[int], description: str,
         height=height,
         baseline=height - 0.5,
         line=line,
-        bottom=height - 1,
-        outline=line if any(succeeded) else "",
+        area=area,
         failed=_columns_path(succeeded, totals, plot_height, maximum, 0.2, 2),
     )
 
@@ -49,7 +50,7 @@ def sparkline(succeeded: Sequence[int], failed: Sequence[int], description: str,
 def hour_chart(
     succeeded: Sequence[int],
     failed: Sequence[int],
-    waiting: Sequence[int],
+    waiting: Sequence[int | None],
     labels: Sequence[str],
     description: str,
     annotations: Sequence[tuple[int, str]],
@@ -57,11 +58,13 @@ def hour_chart(
     """Draw the finished attempts per minute, with the backlog below on the same time axis.
 
     `labels` has one time label per minute. Each annotation is `(minute index, text)`.
+    `waiting` has `None` for each minute whose backlog is unknown.
     """
     minutes = len(succeeded)
     totals = [successes + failures for successes, failures in zip(succeeded, failed, strict=True)]
     max_attempts = _round_up(max([*totals, 1]))
-    max_waiting = _round_up(max([*waiting, 1]))
+    max_waiting = _round_up(max(count or 1 for count in waiting))
+    line, area = _step_paths(waiting, BACKLOG_HEIGHT, max_waiting, BACKLOG_TOP)
     svg = Markup("")
     half = max_attempts // 2 if max_attempts % 2 == 0 else ""
     for y, text in ((0, max_attempts), (ATTEMPTS_HEIGHT / 2, half), (BACKLOG_TOP, max_waiting)):
@@ -77,15 +80,17 @@ def hour_chart(
         '<svg class="plot" viewBox="0 0 {width} {height}" width="100%" height="{height}" preserveAspectRatio="none">'
         '<rect class="cross" x="-9" width="1" height="{height}"/><path class="calm" d="{succeeded}"/>'
         '<path class="cap" d="{tops}"/><path class="bad" d="{failed}"/>'
-        '<path class="wait" d="{backlog}V{height}H0z"/><path class="edge" d="{backlog}"/></svg>'
+        '<path class="wait" d="{area}"/><path class="edge" d="{line}"/></svg>'
     ).format(
         width=minutes,
         height=TOTAL_HEIGHT,
         succeeded=_columns_path([0] * minutes, succeeded, ATTEMPTS_HEIGHT, max_attempts, 0.14),
         tops=_column_tops_path(succeeded, ATTEMPTS_HEIGHT, max_attempts, 0.14),
         failed=_columns_path(succeeded, totals, ATTEMPTS_HEIGHT, max_attempts, 0.14),
-        backlog=_step_path(waiting, BACKLOG_HEIGHT, max_waiting, BACKLOG_TOP),
+        line=line,
+        area=area,
     )
+    svg += _hatch_gaps(waiting)
     for y in (ATTEMPTS_HEIGHT + 0.5, TOTAL_HEIGHT + 0.5):
         svg += Markup('<line class="ground" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y)
     for index, text in annotations:
@@ -98,10 +103,12 @@ def hour_chart(
             Markup('dx="5"' if index < minutes * 0.75 else 'dx="-5" text-anchor="end"'),
             text,
         )
-    svg += Markup('<circle class="tip" cx="{:.4g}%" cy="{:.4g}" r="3.5"/>').format(
-        100 * (minutes - 0.5) / minutes, ATTEMPTS_HEIGHT * (1 - totals[-1] / max_attempts)
-    )
-    series = (" ".join(map(str, values)) for values in (labels, succeeded, failed, waiting))
+    if succeeded[-1]:
+        svg += Markup('<circle class="tip" cx="{:.4g}%" cy="{:.4g}" r="3.5"/>').format(
+            100 * (minutes - 0.5) / minutes, ATTEMPTS_HEIGHT * (1 - totals[-1] / max_attempts)
+        )
+    readouts = ["unknown" if count is None else count for count in waiting]
+    series = (" ".join(map(str, values)) for values in (labels, succeeded, failed, readouts))
     return Markup(
         '<svg class="hour" role="img" tabindex="0" aria-label="{}" width="100%" height="{}" data-labels="{}" '
         'data-good="{}" data-bad="{}" data-waiting="{}">{}</svg>'
@@ -189,9 +196,39 @@ def _column_tops_path(values: Sequence[float], height: float, maximum: float, ga
     )
 
 
-def _step_path(values: Sequence[float], height: float, maximum: float, offset: float) -> str:
-    """Return the path of a step line."""
-    return "M0 " + "".join(f"V{offset + height * (1 - value / maximum):.4g}h1" for value in values)[1:]
+def _step_paths(values: Sequence[float | None], height: float, maximum: float, offset: float) -> tuple[str, str]:
+    """Return the paths of a step line and of the area below it, with a gap for each `None`."""
+    line = ""
+    area = ""
+    for start, end in _find_ranges([value is not None for value in values]):
+        steps = "".join(f"V{offset + height * (1 - (value or 0) / maximum):.4g}h1" for value in values[start:end])
+        segment = f"M{start} {steps.removeprefix('V')}"
+        line += segment
+        area += f"{segment}V{offset + height}H{start}z"
+    return line, area
+
+
+def _hatch_gaps(waiting: Sequence[int | None]) -> Markup:
+    """Hatch the minutes whose backlog is unknown, because an empty plot would read as zero."""
+    svg = Markup(
+        '<pattern id="hatch" width="6" height="6" patternUnits="userSpaceOnUse" patternTransform="rotate(45)">'
+        '<rect width="1" height="6"/></pattern>'
+    )
+    for start, end in _find_ranges([count is None for count in waiting]):
+        svg += Markup('<rect fill="url(#hatch)" x="{:.4g}%" width="{:.4g}%" y="{}" height="{}"/>').format(
+            100 * start / len(waiting), 100 * (end - start) / len(waiting), BACKLOG_TOP, BACKLOG_HEIGHT
+        )
+    return svg
+
+
+def _find_ranges(flags: Sequence[bool]) -> Iterator[tuple[int, int]]:
+    """Yield the start and exclusive end of each range of true values."""
+    start = 0
+    for flag, group in groupby(flags):
+        end = start + len(list(group))
+        if flag:
+            yield start, end
+        start = end
 
 
 def _round_up(number: float) -> int:

@@ -23,6 +23,7 @@ const MAX_SILENCE_MS = 30000;
 let stream = null;
 let timer = null;
 let lastContact = Date.now();
+let lastUpdate = Date.now(); // The stream stays connected during a database outage.
 
 function refresh() {
   $("#main").dispatchEvent(new Event("refresh"));
@@ -65,7 +66,7 @@ function syncStream() {
 
 // Mark the page as stale, so that old data is not mistaken for current data.
 function showConnectionStatus(status) {
-  const since = new Date(lastContact).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+  const since = new Date(lastUpdate).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
   $("#connection-status").replaceChildren(
     status === "signed out"
       ? Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" })
@@ -80,7 +81,7 @@ function showConnectionStatus(status) {
 document.addEventListener("htmx:after:request", (event) => {
   const { response, text } = event.detail.ctx;
   const isPage = response.status === 200 && text.includes('id="main"');
-  if (isPage) lastContact = Date.now();
+  if (isPage) lastContact = lastUpdate = Date.now();
   else event.preventDefault(); // Only a dashboard page may replace the content.
   showConnectionStatus(isPage ? "" : [200, 401, 403].includes(response.status) ? "signed out" : "offline");
 });

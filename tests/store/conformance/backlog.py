@@ -30,6 +30,7 @@ class Counting(StoreFixtures):
         await accepted(store, envelope(), envelope(), envelope(delay=30))
         await travel(20.0)
         backlog = await store.queues.backlog()
+        assert backlog.scheduled == 2
         assert dict(backlog.queues) == {
             "idle": QueueCounts(),
             "of-queued": QueueCounts(ready=1, oldest_age=20.0),
