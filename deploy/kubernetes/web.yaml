@@ -26,7 +26,8 @@ spec:
         - name: web
           image: actorjobs
           command: [uvicorn]
-          args: ["$(APP)", --host, 0.0.0.0, --port, "8000", --timeout-graceful-shutdown, "10"]
+          # An empty host listens on IPv4 and IPv6. With --workers, use "::" instead (uvicorn 0.58).
+          args: ["$(APP)", --host, "", --port, "8000", --timeout-graceful-shutdown, "10"]
           envFrom:
             - configMapRef: {name: actorjobs}
             - secretRef: {name: actorjobs-web}
