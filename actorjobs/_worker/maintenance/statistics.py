@@ -8,6 +8,7 @@ from contextlib import suppress
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
+from actorjobs._model.lifecycle import FAILURES
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
@@ -17,8 +18,6 @@ from actorjobs.errors import StoreUnavailable
 
 COUNTS_INTERVAL = 10.0
 BACKLOG_INTERVAL = 60.0
-
-_FAILURES = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
 
 
 class AttemptCounts(Subscriber):
@@ -35,7 +34,7 @@ class AttemptCounts(Subscriber):
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         has_succeeded = settlement.outcome is Outcome.SUCCEEDED
-        if state is None or not (has_succeeded or settlement.outcome in _FAILURES):
+        if state is None or not (has_succeeded or settlement.outcome in FAILURES):
             return
         key = (settlement.claim.queue, settlement.claim.job)
         stats = self._stats.get(key)
