@@ -571,10 +571,10 @@ class _PriorDispatches:
 
 
 def _identify_callback(store: Store, envelope: Envelope) -> tuple[str, str]:
-    """Return a name and a hash that survive a rename and a new optional field."""
+    """Return a name and a hash that survive a new optional field."""
     job = store.cipher.jobs.get(envelope.job)
     payload = omit_defaults(envelope.payload, {} if job is None else job.payload.optional_fields)
-    return store.jobs.names(envelope.job)[0], fingerprint(envelope, encode(payload))
+    return envelope.job, fingerprint(envelope, encode(payload))
 
 
 def _deduplication_key(envelope: Envelope) -> object:
@@ -608,7 +608,7 @@ def _matches_envelope(store: Store, run: Run, envelope: Envelope) -> bool:
 
     The run's payload may have extra fields that came from a dependency's result.
     """
-    if run.job not in store.jobs.names(envelope.job) or envelope.tenant not in (None, run.tenant):
+    if run.job != envelope.job or envelope.tenant not in (None, run.tenant):
         return False
     job = store.cipher.jobs.get(envelope.job)
     if run.version != envelope.version and (is_same := has_same_arguments(job, run, envelope)) is not None:

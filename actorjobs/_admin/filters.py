@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, cast
@@ -136,11 +136,9 @@ async def authorize_listing(guard: Guard, where: RunFilter) -> None:
     await guard.require("read", tenant=only_name(where.tenant), job=only_name(where.job), queue=only_name(where.queue))
 
 
-def select_jobs(
-    jobs: Iterable[str], criterion: str | tuple[str, ...] | None, names_of: Callable[[str], Iterable[str]]
-) -> ExactJobs:
-    """Return those of `jobs` that match a `job` criterion. `names_of` adds aliases."""
-    names, prefixes = expand_jobs(criterion, names_of)
+def select_jobs(jobs: Iterable[str], criterion: str | tuple[str, ...] | None) -> ExactJobs:
+    """Return those of `jobs` that match a `job` criterion."""
+    names, prefixes = expand_jobs(criterion)
     return ExactJobs(job for job in jobs if criterion is None or job in names or job.startswith(prefixes))
 
 

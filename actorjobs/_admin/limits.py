@@ -115,10 +115,7 @@ class Limits:
         if has_value and not value.startswith("#"):
             key = limit_key(name, value)
         await self._services.guard.limit(key)
-        original = await self._store.limits.find_original_key(key)
-        if original != key:
-            await self._services.guard.limit(original)
-        return original
+        return key
 
     async def pause(self, key: str, *, reason: str | None = None) -> LimitUsage:
         """Stop starting runs with this key. Running runs continue.

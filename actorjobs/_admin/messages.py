@@ -116,7 +116,6 @@ class MessageSender:
         return Message(
             id=new_id(),
             recipient=recipient,
-            aliases=_names(definition),
             name=name,
             value=text,
             hidden_fields=encode_names(codec.hidden_fields),
@@ -130,7 +129,7 @@ class MessageSender:
         guard = self._guard
         if isinstance(recipient, RunKey):
             definition = self._jobs.get(recipient.job)
-            run_id = await self._inbox.find_by_key(recipient, _names(definition)) if guard.is_enabled else None
+            run_id = await self._inbox.find_by_key(recipient) if guard.is_enabled else None
             if run_id is None:
                 await guard.require_on("send", recipient)
                 return definition
@@ -139,10 +138,6 @@ class MessageSender:
         await guard.require_on("read", run)
         await guard.require_on("send", run)
         return self._jobs.get(run.job)
-
-
-def _names(definition: Definition | None) -> tuple[str, ...]:
-    return () if definition is None else (definition.name, *definition.aliases)
 
 
 def _sender() -> str | None:

@@ -35,7 +35,6 @@ def encode_attempt_message(
         # The child's definition lacks the runtime's defaults, and middleware may have started a stream.
         "claim": replace(claim, timeout=definition.timeout_for(claim), has_stream=internals.has_stream, followers=()),
         "traceparent": ctx.traceparent,
-        "original_job": internals.original_job,
         "deadline": None if ctx.deadline is None else ctx.deadline.isoformat(),
         "retry": replace(definition.retry_for(claim), on=None, never=()).to_json(),
         "exception_paths": exception_paths(definition),

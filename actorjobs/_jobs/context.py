@@ -145,7 +145,6 @@ class ContextInternals:
         backend: AttemptBackend,
         idempotency_key: str,
         *,
-        original_job: str | None = None,
         max_size: int = codec.LIMITS.checkpoint,
         checkpoint: str | None = None,
         has_stream: bool = False,
@@ -154,8 +153,6 @@ class ContextInternals:
         self.backend = backend
         self.idempotency_key = idempotency_key
         """The run's idempotency key, without the name of a durable step."""
-        self.original_job = original_job
-        """The job's name before any rename, if known. A durable handler derives keys from it."""
         self.max_size = max_size
         """The size limit for a checkpoint or a step result, in bytes."""
         self.checkpoint = checkpoint

@@ -23,7 +23,6 @@ def build_context(
     *,
     traceparent: str | None,
     deadline: datetime | None,
-    original_job: str | None,
     app: Any,
     actor: Actor | None,
     batch: Batch | None,
@@ -46,7 +45,6 @@ def build_context(
         _internals=ContextInternals(
             backend,
             claim.deduplication_key or claim.run_id,
-            original_job=original_job,
             checkpoint=claim.checkpoint,
             max_size=definition.max_size,
             log_sink=log_sink,

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, cast
@@ -38,9 +38,9 @@ from actorjobs._jobs.options.limits import (
     rule_from_json,
 )
 from actorjobs._jobs.options.queue import Queue
-from actorjobs._jobs.versions.payloads import convert_payload, decode_known
-from actorjobs._model.run import RAW_VERSION, Envelope
-from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
+from actorjobs._jobs.versions.payloads import decode_known
+from actorjobs._model.run import Envelope
+from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.limits")
 
@@ -127,12 +127,6 @@ def limit_key(name: str, value: object) -> str:
     return f"{name}={_format_value(value)}"
 
 
-def original_key(key: str, originals: Mapping[str, str]) -> str:
-    """Return a limit key or name as it was before its job or field was renamed."""
-    name, separator, value = key.partition("=")
-    return originals.get(key) or originals.get(name, name) + separator + value
-
-
 class _State(NamedTuple):
     """The operators' overrides and the caches derived from them.
 
@@ -147,9 +141,7 @@ class _State(NamedTuple):
 class Partitions:
     """The limits declared in code, combined with the operators' overrides."""
 
-    def __init__(
-        self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue], originals: Mapping[str, str] | None = None
-    ) -> None:
+    def __init__(self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue]) -> None:
         """Collect the limits of the given jobs and queues.
 
         Raises:
@@ -163,8 +155,6 @@ class Partitions:
             for name, queue in queues.items()
             for value, weight in queue.weights.items()
         }
-        self.originals = originals
-        """The original names of renamed limits, or `None` if the store was not read."""
         self.declared: dict[str, Rule] = {}
         self._adopted: dict[str, Rule] = {}
         """The limits published by newer workers, for keys this code does not declare."""
@@ -180,9 +170,7 @@ class Partitions:
             if job.limits or job.chunk
         }
         self._chunk_names = {
-            name: _name_chunk(self._original(limit_key("job", job.name)), job.chunk)
-            for name, job in jobs.items()
-            if job.chunk
+            name: _name_chunk(limit_key("job", job.name), job.chunk) for name, job in jobs.items() if job.chunk
         }
         self._chunks = {chunk_name: jobs[name].chunk for name, chunk_name in self._chunk_names.items()}
         self._queue_keys = {
@@ -202,13 +190,13 @@ class Partitions:
         """Whether any job or queue has limits or fair queueing."""
         self.job_names = jobs.keys()
         self.ordered_jobs = {
-            name: self._original(limit.key or limit_key("job", job.name))
+            name: limit.key or limit_key("job", job.name)
             for name, job in jobs.items()
             if (limit := _find_ordered(job.limits))
         }
         """The name of each ordered job's key."""
         self.ordered_queues = {
-            name: self._original(limit.key or f"queue={name}")
+            name: limit.key or f"queue={name}"
             for name, queue in queues.items()
             if (limit := _find_ordered(queue.limits))
         }
@@ -217,9 +205,6 @@ class Partitions:
         if self.ordered_jobs:  # A job that has moved to another queue can have runs in its former queue.
             self.queues_with_order.update(queues)
         self._check_orders()
-
-    def _original(self, key: str) -> str:
-        return original_key(key, self.originals) if self.originals else key
 
     def _check_orders(self) -> None:
         """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
@@ -277,7 +262,7 @@ class Partitions:
     ) -> tuple[_KeySpec, ...]:
         keys: dict[str, _KeySpec] = {}
         for limit in limits:
-            name = self._original(limit.key or default)
+            name = limit.key or default
             rule = limit_to_rule(limit)
             is_per_value = limit.by is not None
             if self._is_per_value.setdefault(name, is_per_value) != is_per_value or (
@@ -403,53 +388,23 @@ class Partitions:
         is_due = not (envelope.delay or envelope.run_at or envelope.after)
         # Workers assign the partition later if the run is not yet due or its keys are not known here.
         partition_key = self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
-        if partition_key and self._may_have_other_keys(envelope):
+        if partition_key and envelope.version > self._jobs[envelope.job].version:
             partition_key = ""
         if partition_key == envelope.partition_key:
             return envelope
         return envelope.model_copy(update={"partition_key": partition_key})
 
-    def _may_have_other_keys(self, envelope: Envelope) -> bool:
-        job = self._jobs[envelope.job]
-        return envelope.version > job.version or (self.originals is None and (job.version > 1 or bool(job.aliases)))
-
-    def needs_upcast(self, job: str, queue: str, version: int) -> bool:
-        """Return `True` if a run's partition key depends on a payload of an older version."""
-        return job in self._jobs and RAW_VERSION < version < self._jobs[job].version and self.reads_payload(job, queue)
-
-    def _upcast(self, run: Envelope) -> Envelope:
-        job = self._jobs[run.job]
-        try:
-            return run.model_copy(
-                update={"payload": convert_payload(job, run.payload, run.version), "version": job.version}
-            )
-        except PayloadInvalid:
-            return run  # Let the attempt report the error.
-
-    def _find_overridden_keys(self, run: Envelope) -> list[str]:
-        """Return the overridden keys that a run has before its payload is upcast."""
-        specs = [spec for spec in self._declared_keys(run.job, run.queue) if field_names(spec.by)]
-        # A limit keeps the name of its original fields after they are renamed.
-        specs += [replace(spec, by=tuple(spec.name.split("/"))) for spec in specs]
-        keys = (self._format_key(spec, run, strict=False, ordered=False) for spec in specs)
-        return [key for key in keys if key in self.settings]
-
-    def compute_key(self, run: Envelope, *, strict: bool = True, keep_overrides: bool = True) -> str:
+    def compute_key(self, run: Envelope, *, strict: bool = True) -> str:
         """Compute the partition key of a due run.
 
         Only the envelope fields that affect limits are read. If a `by=` function fails,
-        this method raises when `strict` is true and uses `UNKNOWN` otherwise. With
-        `keep_overrides`, an older run also keeps the overridden keys that its upcast changes.
+        this method raises when `strict` is true and uses `UNKNOWN` otherwise.
 
         Returns:
             The partition key.
         """
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
-        former_keys: Iterable[str] = ()
-        if self.needs_upcast(run.job, run.queue, run.version):
-            former_keys = self._find_overridden_keys(run) if keep_overrides else ()
-            run = self._upcast(run)
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
         order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
         order_key = None
@@ -457,7 +412,6 @@ class Partitions:
             keys.append(self._format_key(spec, run, strict, ordered=spec.name == order_name))
             if spec.name == order_name:
                 order_key = keys[-1]
-        keys += former_keys
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
         fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
@@ -495,8 +449,6 @@ class Partitions:
             return False
         if (HOLDS in partition_key) != self._holds_key(job, queue):
             return False
-        if any(key != self._original(key) for key in parse_limit_keys(partition_key)):
-            return False
         return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
     def _declared_keys(self, job: str, queue: str) -> tuple[_KeySpec, ...]:
@@ -507,7 +459,7 @@ class Partitions:
         if not self._is_dynamic:
             return []
         values = {"tenant": tenant, "queue": queue, "job": job}
-        keys = {name: self._original(limit_key(name, value)) for name, value in values.items() if value}
+        keys = {name: limit_key(name, value) for name, value in values.items() if value}
         return [key for name, key in keys.items() if name in self.settings or key in self.settings]
 
     def _format_key(self, key: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:

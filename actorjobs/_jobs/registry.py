@@ -57,13 +57,6 @@ class Registry:
                 self._add(definition if self.defaults is None else definition.with_defaults(self.defaults))
         self.partitions = Partitions(self.jobs, self.queues)
 
-    def use_original_keys(self, originals: Mapping[str, str] | None) -> None:
-        """Name the limits as they were named before their jobs or fields were renamed."""
-        if originals != self.partitions.originals:
-            settings = self.partitions.settings
-            self.partitions = Partitions(self.jobs, self.queues, originals)
-            self.partitions.settings = settings
-
     def _add(self, definition: Definition) -> None:
         if definition.queue in self._declared:
             definition = _apply_isolation(definition, self._declared[definition.queue])

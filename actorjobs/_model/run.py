@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 from random import Random
 from typing import Any, Literal, Self
 
-from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_serializer, field_validator
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_validator
 
 from actorjobs._support import platform
 from actorjobs._support.frozen import frozen
@@ -554,10 +554,6 @@ class Envelope(BaseModel):
     def _normalize_tenant(cls, tenant: object) -> str | None:
         return None if tenant is None else normalize_tenant(tenant)
 
-    @field_serializer("unique", when_used="json")
-    def _serialize_unique(self, unique: dict[str, Any] | None) -> dict[str, Any] | None:
-        return unique and to_stored_rule(unique)
-
 
 class ReceivedEnvelope(Envelope):
     """An envelope that was built from a job message."""
@@ -648,14 +644,12 @@ def only_name(criterion: str | tuple[str, ...] | None) -> str | None:
     return names[0] if len(names) == 1 else None
 
 
-def expand_jobs(
-    criterion: str | tuple[str, ...] | None, names_of: Callable[[str], Iterable[str]]
-) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names and the prefixes that a `job` criterion matches. `names_of` adds aliases."""
+def expand_jobs(criterion: str | tuple[str, ...] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the names and the prefixes that a `job` criterion matches."""
     if isinstance(criterion, ExactJobs):
         return criterion, ()
     jobs = as_names(criterion)
-    names = dict.fromkeys(name for job in jobs if not job.endswith("*") for name in names_of(job))
+    names = dict.fromkeys(job for job in jobs if not job.endswith("*"))
     return tuple(names), tuple(job[:-1] for job in jobs if job.endswith("*"))
 
 
@@ -731,11 +725,6 @@ def describe_state(state: str) -> str:
 def progress_report(run: Run) -> Mapping[str, Any] | None:
     """Return the run's latest progress update with its `run_id` and `job`, if it has one."""
     return None if run.progress is None else {**run.progress, "run_id": run.id, "job": run.job}
-
-
-def to_stored_rule(unique: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove a unique rule's optional fields, which 0.1 rejects. `JobHistory` has them too."""
-    return {name: value for name, value in unique.items() if name != "optional"}
 
 
 def has_exclusive_key(envelope: Envelope) -> bool:

@@ -311,8 +311,8 @@ class RuntimeSession(Client):
         )
 
     async def _register_jobs(self, *, worker: bool) -> None:
-        originals = await self.store.jobs.register(self._registry.queues, worker=worker, save=self._options.is_deployed)
-        self._registry.use_original_keys(originals)
+        if self._options.is_deployed:
+            await self.store.jobs.register(worker=worker)
         self.store.use_partitions(self._registry.partitions)
 
     def _new_metrics(self) -> RuntimeMetrics | None:

@@ -90,7 +90,6 @@ class ContextBuilder:
             claim,
             traceparent=attempt.traceparent,
             deadline=attempt.deadline,
-            original_job=self.services.store.jobs.origin(claim.job) if definition.is_durable else None,
             app=self.app,
             actor=attempt.slot.actor,
             batch=await self._load_batch(claim, definition) if claim.batch or claim.replay_of else None,

@@ -145,10 +145,6 @@ class Queries:
         """Return all workers. The result may be up to 15 seconds old."""
         return await self._cache.recent("workers", get_admin(self._runtime).reports.workers)
 
-    def job_names(self, job: str) -> Sequence[str]:
-        """Return every name under which a job's runs may be stored."""
-        return self._store.jobs.names(job)
-
     async def job_labels(self) -> JobLabels:
         """Return the titles and display fields of the jobs."""
         return JobLabels(get_definitions(self._runtime), await self.workers())

@@ -56,7 +56,7 @@ class RunSearch:
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
         await self._check_searchable(criteria.get("payload", ()))
-        return get_scope(self._user).restrict(self._data.job_names, **criteria)
+        return get_scope(self._user).restrict(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
         """Count the newest matching runs by state, queue, job and tenant."""
@@ -86,7 +86,7 @@ class RunSearch:
             )
         if "payload" in criteria:
             # The search results are limited to the same jobs.
-            criteria["job"] = select_jobs(self._redactors.visible_jobs, criteria.get("job"), self._data.job_names)
+            criteria["job"] = select_jobs(self._redactors.visible_jobs, criteria.get("job"))
         # The scope does not count as a criterion: an empty search selects every run in it.
         if not everything and not has_criteria(build_filter(parse_search(text))):
             raise InvalidOption(

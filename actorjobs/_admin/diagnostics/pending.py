@@ -21,10 +21,6 @@ PAGE_SIZE: Final = 200
 MAX_EXAMPLES: Final = 3
 MAX_GROUPS: Final = 1000
 MAX_UNCHECKED: Final = 10
-LOST_OVERRIDE: Final = (
-    "lost override: this version changes a limit key that an operator has paused or overridden. "
-    "Override the limit's name instead of a single key until the deploy is complete"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +73,6 @@ async def check_pending(store: Store, registry: Registry) -> PendingReport:
     groups: dict[tuple[str, int, str], _Group] = {}
     checked = 0
     unchecked: dict[str, list[str]] = {}
-    escaping = await store.limits.find_escaping()
 
     @cache
     def get_step_types(job: str) -> StepTypes:
@@ -103,8 +98,6 @@ async def check_pending(store: Store, registry: Registry) -> PendingReport:
             if not get_step_types(run.job).find_codecs(step):
                 name = step.name if step.kind is StepKind.STEP else step.source or ""
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
-        if reason is None and run.id in escaping:
-            reason = LOST_OVERRIDE
         reason = reason or await _find_older_result(store, steps)
         record(run.id, run, reason)
     for source, envelope in await store.jobs.list_future_runs():
@@ -147,13 +140,15 @@ def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepReco
     missing_key = run.missing_key or next((step.missing_key for step in steps if step.missing_key), None)
     if missing_key is not None:
         return str(missing_key_error(missing_key))
+    if run.is_blocked and run.version < registry.jobs[run.job].version:
+        return "older chain: a link that takes a result is not upcast. Let the chain finish first"
     if run.is_blocked:
         return None  # The payload may be incomplete until the run is unblocked.
     return _check_payload(registry, run)
 
 
 def _check_job(registry: Registry, run: Run | Envelope) -> str | None:
-    if run.job not in registry.jobs:
+    if run.job not in registry.jobs or registry.jobs[run.job].name != run.job:
         return "unknown job"
     version = registry.jobs[run.job].version
     return f"newer version: this code supports up to version {version}" if run.version > version else None

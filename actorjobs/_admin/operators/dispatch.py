@@ -71,10 +71,8 @@ class AuditedDispatcher:
 
     async def send_by_key(self, recipient: RunKey, name: str, value: Any, key: str | None) -> str | None:
         """Send a message, and return the ID of the run that has the key, if there is one yet."""
-        aliases: Sequence[str] = ()
         if jobs := self._services.registry.jobs:  # Without an application, the job's name cannot be checked.
             definition = jobs[recipient.job]
             recipient = replace(recipient, job=definition.name, queue=definition.queue)
-            aliases = tuple(definition.aliases)
         await self._runs.send(recipient, name, value, key=key)
-        return await self._services.store.inbox.find_by_key(recipient, aliases)
+        return await self._services.store.inbox.find_by_key(recipient)

@@ -108,7 +108,7 @@ class Tail:
         ]
 
     def _matches(self, summary: RunSummary) -> bool:
-        if not select_jobs([summary.job], self._where.job, self._store.jobs.names):
+        if not select_jobs([summary.job], self._where.job):
             return False
         pairs = ((self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
         return all(expected is None or actual in as_names(expected) for expected, actual in pairs)

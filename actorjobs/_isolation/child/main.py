@@ -254,7 +254,6 @@ class Child:
             claim,
             traceparent=message["traceparent"],
             deadline=message["deadline"] and datetime.fromisoformat(message["deadline"]),
-            original_job=message["original_job"],
             app=self._app,
             actor=self._actor,
             batch=message["batch"] and Batch(message["batch"], dispatcher),

@@ -242,7 +242,7 @@ class DurableContext(JobContext[C]):
         Returns:
             The UUID.
         """
-        job = self._internals.original_job or self.job
+        job = self.job
         return uuid5(_UUID_NAMESPACE, repr((job, self.tenant, self._internals.idempotency_key, self._qualify(name))))
 
     @contextmanager

@@ -168,7 +168,7 @@ class StepTry:
         internals = get_internals(ctx)
         step = step_digest(internals.idempotency_key, self.step.name)
         effect = f"{step}:{digest}:{self._effects[digest]}"
-        shared_key = sha256(f"{internals.original_job or ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
         if not spans_checkpoints and self.entry.checkpoint is not None:
             effect += f":{effect_digest(self.entry.checkpoint)}"  # `StepKeys` matches dispatches per checkpoint.
         return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key

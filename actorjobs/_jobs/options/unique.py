@@ -175,11 +175,6 @@ def omit_defaults(value: Any, optional: Mapping[str, str], prefix: str = "") -> 
     }
 
 
-def version_prefix(version: int) -> str:
-    """Return the start of a version's digests, by which an index finds other versions."""
-    return f"v{version:08x}" if version > 1 else ""
-
-
 def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constructor_args: Mapping[str, Any]) -> str:
     """Compute the digest that duplicate runs have in common.
 
@@ -192,8 +187,7 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
     Returns:
         40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
         `w` (`while_="active"`). With `period`, the store appends the number of the
-        current window, based on the database's clock. The `version_prefix` replaces
-        the first digits.
+        current window, based on the database's clock.
 
     Raises:
         InvalidOption: `by` refers to an unknown field.
@@ -209,8 +203,7 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
         kind = "q"
     else:
         kind = "w"
-    prefix = version_prefix(version)
-    return prefix + sha256(content).hexdigest()[len(prefix) : HASH_LENGTH] + kind
+    return sha256(content).hexdigest()[:HASH_LENGTH] + kind
 
 
 def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> Any:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import orjson
 
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.unique import Unique, payload_digest, with_optional_fields
 from actorjobs._jobs.payloads import ParametersPayload
-from actorjobs._jobs.versions.links import upcast_fields
 from actorjobs._jobs.versions.parameters import split_arguments
 from actorjobs._model.run import RAW_VERSION, Envelope, Run
-from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.errors import PayloadInvalid
 
 
 def decode_known(job: Definition, payload: Any, version: int) -> Any:
@@ -64,40 +61,13 @@ def has_same_arguments(job: Definition | None, run: Run | Envelope, envelope: En
     """Return whether the envelope repeats the run, or `None` if this code cannot tell."""
     if job is None:
         return None
+    if is_partial(envelope):
+        if run.version != envelope.version:
+            return None
+        bound = envelope.payload or {}
+        has_fields = not bound or bound.items() <= (run.payload or {}).items()
+        return has_fields and run.constructor_args == envelope.constructor_args
     try:
-        if not is_partial(envelope):
-            return normalize_arguments(job, run) == normalize_arguments(job, envelope)
-        try:
-            stored = convert_payload(job, run.payload, run.version)
-        except PayloadInvalid:  # The run has not received its input yet.
-            stored = upcast_fields(job, run.payload or {}, run.version)
-        bound = upcast_fields(job, envelope.payload or {}, envelope.version)
+        return normalize_arguments(job, run) == normalize_arguments(job, envelope)
     except PayloadInvalid:
         return None
-    return (not bound or bound.items() <= stored.items()) and run.constructor_args == envelope.constructor_args
-
-
-def compute_unique_digest(
-    job: Definition | None, config: Mapping[str, Any], version: int, payload: Any, constructor_args: Mapping[str, Any]
-) -> str:
-    """Return a run's `payload_digest` in the job's current version, if that is possible.
-
-    Raises:
-        InvalidOption: The rule is invalid.
-    """
-    if job is not None and version <= job.version:
-        current = with_optional_fields(config, job.payload.optional_fields)
-        by = Unique.from_json(config).by or ()
-        declared: Unique | None = job.declared.get("unique")
-        try:
-            converted = payload if version == job.version else convert_payload(job, payload, version)
-            if (
-                declared
-                and job.version > 1
-                and any(name.partition(".")[0] not in {*converted, *constructor_args} for name in by)
-            ):
-                current["by"] = declared.by  # The upcast has renamed a compared field.
-            return payload_digest(current, job.version, converted, constructor_args)
-        except (PayloadInvalid, InvalidOption):
-            pass  # The run can still be compared with the runs of its own version.
-    return payload_digest(config, version, payload, constructor_args)

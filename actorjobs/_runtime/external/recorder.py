@@ -113,7 +113,7 @@ class JobRecorder:
             raise StoreUnavailable(f"Run {envelope.id} was deleted while a message was compared with it.") from None
         if run.missing_key is not None:
             raise missing_key_error(run.missing_key)
-        if run.tenant != envelope.tenant or run.job not in self._store.jobs.names(envelope.job):
+        if run.tenant != envelope.tenant or run.job != envelope.job:
             raise InvalidOption(
                 "The actorjobs-run-id header is the ID of a run of another job or tenant. Use a new ID."
             )

@@ -325,9 +325,6 @@ class BatchStore(Repository):
     ) -> Sequence[Envelope]:
         """Return the callbacks of a run's batches that have this job in another version."""
         context = self._context
-        context.jobs.load(connection, [callback.job])
-        if context.jobs.get(callback.job).version == 1:
-            return ()
         conditions = batches.c.namespace == context.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
         rows = context.fetch_all(connection, select(batches).where(*conditions, batches.c.name == name))
         stored = [row[f"{kind}_calls"] or CALLED for row in rows for kind in CALLBACKS]
@@ -337,7 +334,7 @@ class BatchStore(Repository):
         is_called = among(runs.c.batch, [value for row in rows for value in callback_batch_ids(row["id"])])
         called = select(runs).where(is_called, runs.c.version != callback.version)
         envelopes += map(row_to_envelope, context.fetch_all(connection, called))
-        return [envelope for envelope in envelopes if envelope.job in context.jobs.names(callback.job)]
+        return [envelope for envelope in envelopes if envelope.job == callback.job]
 
     @reads
     def find_interrupted_at(self, connection: Connection, run_id: str, at: datetime) -> datetime | None:

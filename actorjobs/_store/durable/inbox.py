@@ -28,7 +28,6 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import NO_RECIPIENT, messages, runs, waits
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.dialect import KeyRange
-from actorjobs._store.sql.jobs import is_other_name
 from actorjobs._store.sql.rows import Row, read_json_column, read_names, sanitize_row
 from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.frozen import frozen
@@ -48,7 +47,6 @@ class Message:
 
     Attributes:
         recipient: A run ID or a key.
-        aliases: The other names under which the run with the key may be stored.
         value: The content as JSON text.
         hidden_fields: The secret fields of `value`, as a JSON array.
         key: If several messages have the same key, the run receives only the first.
@@ -57,7 +55,6 @@ class Message:
 
     id: str
     recipient: str | RunKey
-    aliases: tuple[str, ...] = ()
     name: str
     value: str
     hidden_fields: str | None = None
@@ -118,9 +115,9 @@ class Inbox(TransactionalRepository):
         return self._user_transactions.run_sync(tx, lambda connection: self._context.fetch_run(connection, run_id)[0])
 
     @reads
-    def find_by_key(self, connection: Connection, address: RunKey, aliases: Sequence[str]) -> str | None:
+    def find_by_key(self, connection: Connection, address: RunKey) -> str | None:
         """Return the ID of the run that has the key, if any."""
-        return _find_recipients(self._context, connection, [(address, aliases)])[0]
+        return _find_recipients(self._context, connection, [address])[0]
 
     @reads
     def list_for_run(self, connection: Connection, run_id: str) -> Sequence[MessageRecord]:
@@ -164,17 +161,10 @@ def _row_to_record(row: Row) -> MessageRecord:
 
 
 def _find_recipients(
-    context: StoreContext, connection: Connection, addresses: Sequence[tuple[str | RunKey, Sequence[str]]]
+    context: StoreContext, connection: Connection, addresses: Sequence[str | RunKey]
 ) -> list[str | None]:
-    """Return the ID of the run at each address, given the aliases of its job."""
-    jobs = {to.job for to, _ in addresses if isinstance(to, RunKey)}
-    histories = context.jobs.load(connection, jobs) if jobs else {}
-
-    def list_keys(to: RunKey, aliases: Sequence[str]) -> list[KeyRange]:
-        names = {to.job, *aliases, *(histories[to.job].names if to.job in histories else ())}
-        return [KeyRange(to.tenant or "", job, to.key, to.key) for job in names]
-
-    ranges = {key for to, aliases in addresses if isinstance(to, RunKey) for key in list_keys(to, aliases)}
+    """Return the ID of the run at each address."""
+    ranges = {KeyRange(to.tenant or "", to.job, to.key, to.key) for to in addresses if isinstance(to, RunKey)}
     holders: dict[tuple[str, ...], str] = {}
     if ranges:
         ids = context.dialect.find_by_key(connection, context.namespace, "idempotency_key", ranges, latest=False)
@@ -183,10 +173,7 @@ def _find_recipients(
             connection, select(*runs.c["id", "tenant", "job", "idempotency_key"]).where(is_valid), runs.c.id, ids
         )
         holders = {(row["tenant"], row["job"], row["idempotency_key"]): row["id"] for row in rows}
-    return [
-        to if isinstance(to, str) else max(holders.get(key[:3], "") for key in list_keys(to, aliases)) or None
-        for to, aliases in addresses
-    ]
+    return [to if isinstance(to, str) else holders.get((to.tenant or "", to.job, to.key)) for to in addresses]
 
 
 def _send(
@@ -222,7 +209,7 @@ def _lock_recipients(
     context: StoreContext, connection: Connection, outgoing: Sequence[Message], *, skip_locked: bool
 ) -> tuple[list[str | None], dict[str, Row], set[str]]:
     """Return the ID of each recipient or its successor, the locked rows, and the skipped IDs."""
-    run_ids = _find_recipients(context, connection, [(message.recipient, message.aliases) for message in outgoing])
+    run_ids = _find_recipients(context, connection, [message.recipient for message in outgoing])
     locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
     replayed = (run_id for run_id, run in locked.items() if run["replayed_as"])
     holders = find_current_holders(context, connection, replayed, same_payload=True)
@@ -305,7 +292,7 @@ def _select_early(context: StoreContext) -> Select[Any, Any, Any, Any]:
     now = context.dialect.now_in_sql()
     has_key = and_(
         *(runs.c[name] == messages.c[name] for name in ("namespace", "tenant")),
-        or_(runs.c.job == messages.c.job, is_other_name(context.namespace, messages.c.job)),
+        runs.c.job == messages.c.job,
         runs.c.idempotency_key == messages.c.run_key,
         or_(runs.c.key_expires_at.is_(None), runs.c.key_expires_at > now),
     )

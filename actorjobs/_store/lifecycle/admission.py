@@ -43,7 +43,7 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.versions.keys import fetch_holders, find_held_under_aliases, is_repeated, prepare_keys
+from actorjobs._store.versions.keys import fetch_holders, is_repeated
 from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
@@ -184,7 +184,7 @@ class Admission:
         self._step_keys = StepKeys(context)
 
     def is_needed_without_conflict(self, envelope: Envelope) -> bool:
-        if envelope.idempotency_key and (has_content_key(envelope) or len(self._context.jobs.names(envelope.job)) > 1):
+        if has_content_key(envelope):
             return True
         return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
@@ -215,8 +215,7 @@ class Admission:
 
     def _follow_releases(self, connection: Connection, valid: dict[int, NewRun], result: _Result) -> Outcomes:
         """Adapt the keys to the runs of other releases, and resolve the runs that cannot be inserted."""
-        errors = prepare_keys(self._context, connection, valid.values())
-        errors |= self._step_keys.reuse(connection, valid)
+        errors = self._step_keys.reuse(connection, valid)
         if not errors:
             return {}
         rejected = {index: new for index, new in valid.items() if new[1]["id"] in errors}
@@ -300,10 +299,7 @@ class Admission:
         """Insert the runs whose keys are free, and return whether each was inserted."""
         context = self._context
         lock_started_duplicates(context, connection, new.values())
-        held = set[int]() if uniform else find_held_under_aliases(context, connection, new)
-        free = [run for index, run in new.items() if index not in held]
-        inserted = iter(context.add_runs(connection, context.namespace, free, uniform=uniform) if free else ())
-        return [index not in held and next(inserted) for index in new]
+        return list(context.add_runs(connection, context.namespace, list(new.values()), uniform=uniform))
 
     def _align_timestamps(self, connection: Connection, results: Iterable[Accepted | Exception]) -> None:
         """Give the new runs one timestamp, so that a retried insert keeps its list position."""

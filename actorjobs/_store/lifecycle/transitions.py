@@ -37,7 +37,6 @@ from actorjobs._store.schema.columns import UtcDateTime, among
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
-from actorjobs._store.versions.keys import prepare_keys
 from actorjobs.errors import DuplicateRun
 
 CANCEL_COLUMNS = (
@@ -199,7 +198,7 @@ def _reacquire_unique_keys(
     """Give unique runs their keys again, and return an error by run ID for each conflict."""
     check_decrypted(*(row[name] for row in rows for name in ("payload", "constructor_args")))
     wanted = {row["id"]: describe_as_dispatch(context, row, row["payload"]) for row in rows}
-    reasons = {run_id: str(error) for run_id, error in prepare_keys(context, connection, wanted.values()).items()}
+    reasons: dict[str, str] = {}
     for row in rows:
         envelope, new = wanted[row["id"]]
         if is_superseded(row):

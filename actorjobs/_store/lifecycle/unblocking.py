@@ -17,10 +17,12 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
+import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, func, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
+from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
@@ -53,9 +55,7 @@ from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import Row, row_to_summary
-from actorjobs._store.versions.keys import prepare_keys
-from actorjobs._store.versions.results import complete_link, set_link_versions
-from actorjobs.errors import ActorJobsError, PayloadInvalid
+from actorjobs.errors import ActorJobsError
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 """The IDs of the blocked runs and of the batches that may be able to advance."""
@@ -239,15 +239,14 @@ def _apply(
     ready = [run_id for run_id in decisions if run_id not in reasons]
     missing = _find_missing_inputs(connection, ready)
     ready = [run_id for run_id in ready if run_id not in missing]
-    payloads, versions, deferred, rejected = _merge_payloads(context, connection, ready)
+    payloads, deferred, rejected = _merge_payloads(context, connection, ready)
     reasons |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
     skipped = deferred.union(rejected, reasons)
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     free = [run_id for run_id in ready if run_id not in skipped]
     ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
-    canceled = _start_unique(context, connection, free, payloads, versions, now)
-    set_link_versions(connection, {run_id: versions[run_id] for run_id in versions.keys() & free})
+    canceled = _start_unique(context, connection, free, payloads, now)
     due = _start(connection, free, payloads, now)
     canceled += _finish(connection, reasons, RunState.CANCELED, now)
     failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
@@ -360,7 +359,6 @@ def _start_unique(
     connection: Connection,
     run_ids: list[str],
     payloads: Mapping[str, str | None],
-    versions: Mapping[str, int],
     now: datetime,
 ) -> list[RunSummary]:
     """Acquire the unique keys of the unique runs in `run_ids`.
@@ -379,19 +377,15 @@ def _start_unique(
     for run_id, row in rows.items():
         completed = payloads.get(run_id)
         values[run_id] = {"available_at": now, "seq": row["seq"] + 1} | ({"payload": completed} if completed else {})
-        converted = {**row, "version": versions.get(run_id, row["version"])}
         try:
-            new.append(
-                describe_as_dispatch(context, converted, context.cipher.decrypt(run_id, completed or row["payload"]))
-            )
+            new.append(describe_as_dispatch(context, row, context.cipher.decrypt(run_id, completed or row["payload"])))
         except ActorJobsError as error:
             reasons[run_id] = f"its unique key could not be acquired: {error}"
-    deferred = prepare_keys(context, connection, new)  # These runs are left to a process with a newer version.
-    duplicates = start_unique(context, connection, [run for run in new if run[0].id not in deferred], values, now)
+    duplicates = start_unique(context, connection, new, values, now)
     reasons |= {
         run_id: f"duplicate of run {other}, which does the work instead" for run_id, other in duplicates.items()
     }
-    run_ids[:] = [run_id for run_id in run_ids if run_id not in reasons and run_id not in deferred]
+    run_ids[:] = [run_id for run_id in run_ids if run_id not in reasons]
     canceled = _finish(connection, reasons, RunState.CANCELED, now)
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
@@ -423,8 +417,6 @@ class _Inputs(NamedTuple):
 
     payloads: dict[str, str | None]
     """The new payloads in stored form, or `None` if the payload or the result is corrupt."""
-    versions: dict[str, int]
-    """The versions of the payloads that were converted."""
     deferred: set[str]
     """The runs that need an encryption key or a version that this process lacks."""
     rejected: dict[str, str]
@@ -437,9 +429,6 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
         select(
             dependencies,
             *runs.c["job", "payload", "version"],
-            upstream_runs.c.job.label("upstream_job"),
-            upstream_runs.c.version.label("upstream_version"),
-            upstream_runs.c.result_version,
             upstream_runs.c.result,
         )
         .join(runs, runs.c.id == dependencies.c.dependent_id)
@@ -449,34 +438,25 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)),
         )
     )
-    inputs = _Inputs({}, {}, set(), {})
+    inputs = _Inputs({}, set(), {})
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
     rows = context.fetch_all(connection, query, owners=owners) if run_ids else ()
-    if jobs := {row[name] for row in rows if row["input_fields"] and row["result"] for name in ("job", "upstream_job")}:
-        context.jobs.load(connection, jobs)
     for row in rows:
         run_id = row["dependent_id"]
         if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
             inputs.deferred.add(run_id)
         elif row["input_fields"] is not None:
-            try:
-                completed = complete_link(context, row)
-            except PayloadInvalid as error:
+            definition = context.jobs.definitions.get(row["job"])
+            if definition is not None and definition.upcast is not None and row["version"] < definition.version:
                 inputs.rejected[run_id] = (
-                    f"it cannot safely take the result of run {row['depends_on_id']} from another release, because "
-                    f"{error}. Replay this run with a complete payload"
+                    "its job has a new version, and a link is not upcast. Replay this run with a complete payload"
                 )
                 continue
+            try:
+                payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
             except (TypeError, ValueError):
                 inputs.payloads[run_id] = None
                 continue
-            if completed is None:
-                inputs.deferred.add(run_id)
-                continue
-            payload, version = completed
-            if version != row["version"]:
-                inputs.versions[run_id] = version
-            definition = context.cipher.jobs.get(row["job"])
             limit = MAX_SIZE if definition is None else definition.max_size
             if (size := len(payload.encode())) > limit:
                 inputs.rejected[run_id] = (

@@ -22,7 +22,6 @@ from sqlalchemy.exc import IntegrityError
 from actorjobs._codec import decode, decode_error, encode_error
 from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._jobs.versions.payloads import compute_unique_digest
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition, parse_batch_id, parse_trace_id
@@ -53,7 +52,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, read_json_column, row_to_envelope
-from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges, get_scope
+from actorjobs._store.versions.keys import Lookup, fetch_holders, fetch_in_ranges
 from actorjobs.errors import PayloadInvalid
 
 K = TypeVar("K")
@@ -378,7 +377,7 @@ def _find_conflicts(context: StoreContext, connection: Connection, wanted: Seque
     conflicts: dict[str, str] = {}
     for index, (envelope, row) in enumerate(wanted):
         holder_id = holders.setdefault(
-            (get_scope(context, envelope), row["unique_digest"]), stored.get(index, row)["id"]
+            (envelope.tenant or "", envelope.job, row["unique_digest"]), stored.get(index, row)["id"]
         )
         if holder_id != row["id"]:
             conflicts[row["id"]] = holder_id
@@ -386,7 +385,7 @@ def _find_conflicts(context: StoreContext, connection: Connection, wanted: Seque
 
 
 def describe_as_dispatch(context: StoreContext, row: Row, payload: str) -> NewRun:
-    """Describe a stored unique run as a dispatch, for `prepare_keys`.
+    """Describe a stored unique run as a dispatch.
 
     Raises:
         PayloadInvalid: The run's row is corrupt.
@@ -406,11 +405,7 @@ def describe_as_dispatch(context: StoreContext, row: Row, payload: str) -> NewRu
         "payload": full_payload,
     }
     envelope = row_to_envelope(row).model_copy(update=overrides)
-    arguments = envelope.version, full_payload, envelope.constructor_args
-    digest = compute_unique_digest(context.jobs.definitions.get(envelope.job), rule, *arguments)
-    # The stored rule may name the fields of an older version, which `envelope_to_row` would reject.
-    key = {"uniqueness_config": row["uniqueness_config"], "unique_digest": digest}
-    return envelope, envelope_to_row(envelope.model_copy(update={"unique": None})) | key
+    return envelope, envelope_to_row(envelope)
 
 
 def start_unique(

@@ -28,7 +28,7 @@ from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, Missi
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
 from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.limits.statements import PartitionSql, SolePartition
-from actorjobs._store.limits.upcast_keys import UpcastKeys, compute_partition_key
+from actorjobs._store.limits.upcast_keys import compute_partition_key
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
 
@@ -97,7 +97,6 @@ class PartitionClaimer:
         self._locks = locks
         self._sql = PartitionSql(context.dialect)
         self._versions = LimitVersions(context)
-        self._upcast_keys = UpcastKeys(context)
         self.ordering = Ordering(context, self._sql)
         self._pacing = context.pacing
         # An ordered claim may lock runs of other queues. A concurrent claim skips those
@@ -110,7 +109,6 @@ class PartitionClaimer:
         return request.partitioned
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
-        await self._upcast_keys.update_running()
         if not self._context.partitions.has_order:
             return await self._claim_due(request, owner)
         async with self._ordered_claim_lock:
@@ -145,10 +143,7 @@ class PartitionClaimer:
             KeysLocked: Timed out waiting for a key's lock.
             LimitsAdopted: A newer worker or an operator has limits that this claim did not apply.
         """
-        current = self._versions.without_outdated_jobs(connection, request)
-        if current is not request and not current.jobs:
-            return ClaimResult(claims=())
-        scan = self._scan(connection, current, owner, candidates)
+        scan = self._scan(connection, request, owner, candidates)
         if not request.poison_candidates:
             scan.queue.sole_partition = next(iter(scan.candidates)) if len(scan.candidates) == 1 else ""
         if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
@@ -403,8 +398,6 @@ class PartitionClaimer:
         """Release and reassign runs whose limits changed, and return the rest."""
         kinds = {(claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in claims}
         stale = {kind for kind in kinds if not self._context.partitions.is_current(*kind)}
-        outdated = self._upcast_keys.find_outdated(claims)
-        stale.update((claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in outdated)
         if stale:
             self._adopt_overrides(scan.connection)
             newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
@@ -412,7 +405,7 @@ class PartitionClaimer:
         if not stale:
             return claims
         # A run with the wrong order key may belong ahead of any other run in this claim.
-        changes_order = any(parse_order_key(claim.partition_key) for claim in outdated) or any(
+        changes_order = any(
             self._context.partitions.lacks_order_key(partition_key, job, queue)
             for partition_key, job, queue, _ in stale
         )

@@ -45,7 +45,7 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         partitions = self._context.partitions
         lists = {
             "queues": {queue, *partitions.queues_with_order},
-            "keys": {name for job in partitions.ordered_jobs for name in self._context.jobs.names(job)},
+            "keys": partitions.ordered_jobs,
             "limited": partitions.ordered_queues,
             "jobs": partitions.job_names if partitions.ordered_queues else (),
         }
@@ -130,10 +130,10 @@ WHERE {syntax.in_ids} ORDER BY id {lock}"""
         rows: list[Any] = list(connection.execute(statement(syntax, query), {"ids": syntax.pack_ids(run_ids)}))
         by_key: dict[str, list[str]] = {}
         for queue, stored_id, job, version, tenant, priority, payload, stored_key in rows:
-            # A newer release may have dispatched the run, under another name or version.
-            definition = next(filter(None, map(context.jobs.definitions.get, context.jobs.names(job))), None)
+            # A newer release may have dispatched the run, with another version.
+            definition = context.jobs.definitions.get(job)
             run_id = read_id(stored_id)
-            run = queue, run_id, definition.name if definition else job, version, tenant, priority, payload
+            run = queue, run_id, job, version, tenant, priority, payload
             key = parse_order_key(compute_partition_key(context, run)) or ""
             if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
                 by_key.setdefault(key, []).append(run_id)

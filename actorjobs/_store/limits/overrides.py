@@ -6,23 +6,21 @@ The limits are enforced in `claims.py`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, or_, select, text, update
 
-from actorjobs._jobs.history import map_original_keys
-from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, override_rule, rule_from_json, rule_to_json
-from actorjobs._jobs.partitions import DYNAMIC, Partitions, limit_name, original_key, parse_limit_keys
+from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
+from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
-from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import from_micros
 from actorjobs._store.schema.tables import (
@@ -69,21 +67,9 @@ class LimitStore(Repository):
         _save_setting(connection, self._context.namespace, key, rule, reason)
 
     @reads
-    def find_original_key(self, connection: Connection, key: str) -> str:
-        """Return the key that a limit had before its job or field was renamed."""
-        return original_key(key, map_original_keys(self._context.jobs.load(connection).values()))
-
-    @reads
     def overrides(self, connection: Connection) -> dict[str, Rule]:
         """Return the overrides by limit key."""
         return load_overrides(connection, self._context.namespace)
-
-    @reads
-    def find_escaping(self, connection: Connection) -> Collection[str]:
-        """Return the IDs of the waiting runs whose overridden key an upcast changes."""
-        overrides = load_overrides(connection, self._context.namespace)
-        keys = {key for key in overrides if "=" in key and limit_name(key) not in DYNAMIC}
-        return UpcastKeys(self._context).find_escaping(connection, keys) if keys else ()
 
     @reads
     def usage(
@@ -147,19 +133,6 @@ def _save_setting(connection: Connection, namespace: str, key: str, rule: Rule, 
     values = {"rule": orjson.dumps(rule_to_json(rule)).decode(), "reason": sanitize_text(reason)}
     statement = delete(limit_settings) if rule == Rule() else update(limit_settings).values(values)
     connection.execute(statement.filter_by(namespace=namespace, name=key))
-
-
-def move_settings(connection: Connection, context: StoreContext, originals: Mapping[str, str]) -> None:
-    """Move overrides that were set under a name before it was known to be an alias."""
-    for alias in load_overrides(connection, context.namespace):
-        key = original_key(alias, originals)
-        if key != alias:
-            old = _lock_setting(connection, context, alias)
-            new = _lock_setting(connection, context, key)
-            _save_setting(connection, context.namespace, alias, Rule(), None)
-            _save_setting(
-                connection, context.namespace, key, override_rule(old.rule, new.rule), old.reason or new.reason
-            )
 
 
 def _close_breakers(connection: Connection, context: StoreContext, key: str) -> None:

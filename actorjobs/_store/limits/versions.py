@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 
 from sqlalchemy import Connection
 
-from actorjobs._model.claims import ClaimRequest
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.sql.rows import parse_worker_metadata
@@ -59,23 +57,6 @@ class LimitVersions:
                 newer[job] = first_workers[newest]
         return newer
 
-    def without_outdated_jobs(self, connection: Connection, request: ClaimRequest) -> ClaimRequest:
-        """Leave the jobs whose keys come from the payload to the workers with their newest version.
-
-        An upcast may change the value of a key, which older code cannot compute.
-        """
-        keyed = [job for job in request.jobs if self._context.partitions.reads_payload(job, request.queue)]
-        workers = self._read_workers(connection).values() if keyed or self._context.partitions.has_order else ()
-        outdated = {
-            job
-            for worker in workers
-            if request.queue in worker.queues
-            for job in keyed
-            if worker.jobs.get(job, 0) > request.jobs[job]
-        }
-        jobs = {job: version for job, version in request.jobs.items() if job not in outdated}
-        return replace(request, jobs=jobs) if outdated else request
-
     def _read_workers(self, connection: Connection) -> dict[str, WorkerMetadata]:
         """Return the active workers, oldest first."""
         where = {"ns": self._context.namespace}
@@ -86,7 +67,5 @@ class LimitVersions:
             rows = connection.execute(self._select_metadata, {**where, "keys": self._context.dialect.syntax.pack(new)})
             known = known | {row[0]: parse_worker_metadata(row[1]) or WorkerMetadata() for row in rows}
         workers = {worker_id: known.get(worker_id) or WorkerMetadata() for worker_id in active}
-        if new and self._context.partitions.has_order:
-            self._context.jobs.load(connection)  # A new worker may have renamed an ordered job.
         self._workers = workers
         return workers

@@ -43,7 +43,7 @@ def _match_columns(context: StoreContext, where: RunFilter) -> Iterator[ColumnEl
     if where.state is not None:
         yield runs.c.state.in_([state.value for state in where.state])
     if where.job is not None:
-        jobs, prefixes = expand_jobs(where.job, context.jobs.names)
+        jobs, prefixes = expand_jobs(where.job)
         by_prefix = [func.substr(runs.c.job, 1, len(prefix)) == prefix for prefix in prefixes if not unstorable(prefix)]
         yield or_(_is_any_of(runs.c.job, jobs), *by_prefix)
     for column, value in (

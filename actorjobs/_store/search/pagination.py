@@ -250,7 +250,7 @@ class Scan:
         paths = [self._path] if self._path.conditions else []
         if tenants := indexed_tenants(where):
             paths.append(_seek(runs.c.tenant, tenants, as_indexed(HAS_TENANT_SQL)))
-        jobs, prefixes = expand_jobs(where.job, self._context.jobs.names)
+        jobs, prefixes = expand_jobs(where.job)
         if not prefixes and _can_seek(jobs) and JOB_INDEX in await read(list_indexes):
             paths.append(_seek(runs.c.job, jobs))
         if len(paths) > 1:

@@ -17,7 +17,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.columns import UtcDateTime, among
-from actorjobs._store.schema.tables import jobs, runs
+from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.new_rows import NewRun
@@ -272,11 +272,6 @@ class Dialect(ABC):
     def read_latest(self, query: Any) -> Any:
         """Make a query see the latest commits, ignoring its transaction's snapshot."""
         return query
-
-    def lock_job(self, connection: Connection, namespace: str, name: str, *, shared: bool) -> None:
-        """Lock a registered job until the transaction ends."""
-        query = select(jobs.c.name).where(jobs.c.namespace == namespace, jobs.c.name == name)
-        connection.execute(query.with_for_update(read=shared)).all()
 
     def lock_timeout_scope(self, connection: Connection, seconds: float) -> AbstractContextManager[None]:
         """Make lock waits in the block raise `LockTimeout` after `seconds`."""

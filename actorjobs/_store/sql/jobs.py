@@ -10,11 +10,11 @@ from functools import lru_cache
 
 import orjson
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import ColumnElement, Connection, bindparam, select, text, update
+from sqlalchemy import Connection, bindparam, select, text, update
 
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.history import JobHistory, initial_history
-from actorjobs._store.schema.tables import jobs, runs
+from actorjobs._jobs.history import JobHistory
+from actorjobs._store.schema.tables import jobs
 from actorjobs._store.sql.dialect import Dialect
 
 CACHE_SECONDS = 10.0
@@ -36,31 +36,24 @@ class JobHistories:
         self._scripts_loaded_at = -math.inf
 
     def get(self, job: str) -> JobHistory:
-        return self._loaded.get(job) or initial_history(job)
-
-    def names(self, job: str) -> tuple[str, ...]:
-        """Return every name under which the job's runs may be stored."""
-        definition = self.definitions.get(job)
-        declared = () if definition is None else (definition.name, *definition.aliases)
-        return tuple(dict.fromkeys((*self.get(job).names, *declared)))
+        return self._loaded.get(job) or JobHistory()
 
     def load(self, connection: Connection, names: Collection[str] | None = None) -> dict[str, JobHistory]:
         """Read the histories of these jobs, or of all jobs."""
         query = _ALL_HISTORIES if names is None else _HISTORIES.where(jobs.c.name.in_(names))
         rows = connection.execute(query, {"namespace": self._namespace})
-        histories = {name: _parse(history) or initial_history(name) for name, history in rows}
+        histories = {name: _parse(history) or JobHistory() for name, history in rows}
         self._loaded |= histories
         return histories
 
     def save(self, connection: Connection, histories: Mapping[str, JobHistory]) -> None:
         """Write histories, in name order to avoid deadlocks with other processes."""
         for name, history in sorted(histories.items()):
-            script = next(self.definitions[other].script for other in history.names if other in self.definitions)
+            script = self.definitions[name].script
             row = {"namespace": self._namespace, "name": name, "script": script or ""}
             connection.execute(self._dialect.insert_or_ignore(jobs), [row])
-            original = history.names[0] if len(history.names) > 1 else None
             statement = update(jobs).where(jobs.c.namespace == self._namespace, jobs.c.name == name)
-            connection.execute(statement.values(original_name=original, history=orjson.dumps(history).decode()))
+            connection.execute(statement.values(history=orjson.dumps(history).decode()))
 
     def script(self, connection: Connection, job: str) -> str | None:
         """Return the import path of a handler, as this process or else the latest worker defines it."""
@@ -88,15 +81,6 @@ class JobHistories:
     def _load_scripts(self, connection: Connection) -> dict[str, str]:
         query = select(jobs.c.name, jobs.c.script).where(jobs.c.namespace == self._namespace)
         return {row.name: row.script for row in connection.execute(query)}
-
-
-def is_other_name(namespace: str, job: str | ColumnElement[str]) -> ColumnElement[bool]:
-    """Return the SQL condition that a run is stored under a name of the renamed `job`."""
-    given = jobs.alias("given_job")
-    other = jobs.alias("other_job")
-    conditions = given.c.namespace == namespace, other.c.namespace == namespace, given.c.name == job
-    query = select(other.c.name).join(given, given.c.original_name == other.c.original_name)
-    return query.where(*conditions, other.c.name == runs.c.job).correlate_except(given, other).exists()
 
 
 @lru_cache(4096)

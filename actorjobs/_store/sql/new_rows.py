@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partitions import parse_order_key
-from actorjobs._model.run import Envelope, ReceivedEnvelope, to_stored_rule
+from actorjobs._model.run import Envelope, ReceivedEnvelope
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -91,7 +91,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     unique = envelope.unique
     if unique is not None:
         digest = unique_digest(envelope)
-        row["uniqueness_config"] = encode(to_stored_rule(unique), what="unique")
+        row["uniqueness_config"] = encode(unique, what="unique")
         row["unique_digest"] = digest if unique.get("at") is None else digest_at(digest, unique, EPOCH)
     # Every run gets a number, because this process may not have the job's declaration.
     row["insert_seq"] = next(_insert_seq)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextlib import suppress
 
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, select
 
 from actorjobs._codec import decode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.history import JobHistory, find_changes, map_original_keys
-from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.history import find_changes
 from actorjobs._jobs.versions.parameters import StoredArguments
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._store.context import Repository, reads, writes
@@ -22,14 +21,6 @@ from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
 class JobStore(Repository):
     """The repository behind `store.jobs`."""
-
-    def names(self, job: str) -> tuple[str, ...]:
-        """Return every known name of a job, starting with its original name."""
-        return self._context.jobs.names(job)
-
-    def origin(self, job: str) -> str:
-        """Return the name from which the runs with this job name derive keys."""
-        return self._context.jobs.get(job).origin(job)
 
     async def fit_arguments(
         self, job: Definition, version: int, payload: str, constructor_args: str | None = None
@@ -46,7 +37,7 @@ class JobStore(Repository):
     def find_older_result(self, connection: Connection, run_ids: Collection[str]) -> str | None:
         """Return the job of any of these runs whose result is from an older version."""
         jobs = self._context.jobs.definitions
-        query = select(runs.c.job, func.coalesce(runs.c.result_version, runs.c.version)).distinct()
+        query = select(runs.c.job, runs.c.version).distinct()
         rows = connection.execute(query.where(among(runs.c.id, run_ids), runs.c.result.is_not(None)))
         return min((job for job, version in rows if job in jobs and version < jobs[job].version), default=None)
 
@@ -69,36 +60,17 @@ class JobStore(Repository):
                 envelopes += [(source, parse_envelope(envelope)) for envelope in decode(text)]
         return envelopes
 
-    async def register(self, queues: Mapping[str, Queue], *, worker: bool, save: bool) -> Mapping[str, str] | None:
-        """Save what has changed about this process's jobs. Without `save`, only assume the changes.
-
-        Returns:
-            The result of `map_original_keys`, or `None` if a client could not save the
-                changes, for example because its role lacks the privilege.
-
-        Raises:
-            StoreUnavailable: A worker could not save the changes.
-        """
+    async def register(self, *, worker: bool) -> None:
+        """Save this process's optional parameters. Only a worker must succeed."""
         jobs = self._context.jobs
-        histories = await self.transactions.read(jobs.load)
-        changes = find_changes(histories, jobs.definitions, queues, worker=worker)
-        if not save:
-            histories |= changes
-        elif changes:
+        if find_changes(await self.transactions.read(jobs.load), jobs.definitions):
             try:
-                histories = await self._save(queues, worker=worker)
+                await self._save()
             except StoreUnavailable:
                 if worker:
                     raise
-                return None
-        return map_original_keys(histories.values())
 
     @writes
-    def _save(self, connection: Connection, queues: Mapping[str, Queue], *, worker: bool) -> dict[str, JobHistory]:
-        from actorjobs._store.limits.overrides import move_settings
-
+    def _save(self, connection: Connection) -> None:
         jobs = self._context.jobs
-        jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions, queues, worker=worker))
-        histories = jobs.load(connection)
-        move_settings(connection, self._context, map_original_keys(histories.values()))
-        return histories
+        jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions))

@@ -69,10 +69,8 @@ class _Children:
             self.newer = child.run
 
     def find(self, envelope: Envelope, key: _Key) -> _Child | None:
-        # In 0.1, only the digest covered the checkpoint.
-        for position in (key.position, key.position.partition(":")[0]):
-            if (key.digest, position) in self.by_content:
-                return self.by_content[key.digest, position]
+        if (key.digest, key.position) in self.by_content:
+            return self.by_content[key.digest, key.position]
         if not self.by_content:
             return None
         if not is_partial(envelope):

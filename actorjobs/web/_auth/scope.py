@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -139,12 +139,10 @@ class Scope:
         """
         return all(dimension in ENFORCED_DIMENSIONS.get(path.split("/")[1], ()) for dimension in self._restrictions)
 
-    def restrict(self, names_of: Callable[[str], Iterable[str]] = as_names, /, **criteria: Any) -> dict[str, Any]:
+    def restrict(self, **criteria: Any) -> dict[str, Any]:
         """Narrow search criteria to the scope.
 
         Args:
-            names_of: A function that returns all names of a job, so that the `job`
-                criterion also matches the aliases that are in scope.
             **criteria: Criteria for `runs.list`.
 
         Returns:
@@ -161,7 +159,7 @@ class Scope:
             elif not set(as_names(criteria[criterion])).issubset(allowed):
                 raise self.denied_error()
         if self.jobs is not None:
-            criteria["job"] = select_jobs(self.jobs, criteria.get("job"), names_of)
+            criteria["job"] = select_jobs(self.jobs, criteria.get("job"))
         return criteria
 
     def denied_error(self) -> PolicyDenied:

@@ -260,12 +260,6 @@ def _build_insert_one(names: tuple[str, ...], table: _RunsTable | None, returnin
         timestamp="CAST({} AS timestamptz)",
     )
     checks = [] if table is None else [f"to_regclass('actorjobs_runs') = CAST({table.oid} AS oid)"]
-    if "idempotency_key" in names:  # Only the general path finds a key under another name of the job.
-        schema = "" if table is None else table.qualified_name.rpartition(".")[0].replace(":", r"\:") + "."
-        checks.append(
-            f"NOT EXISTS (SELECT 1 FROM {schema}actorjobs_jobs "
-            "WHERE namespace = :namespace AND name = :job AND original_name IS NOT NULL)"
-        )
     conditions = f"ON CONFLICT DO NOTHING RETURNING {returning}"
     if checks:
         conditions = f"WHERE {' AND '.join(checks)} {conditions}"
@@ -730,12 +724,6 @@ class PostgresDialect(Dialect):
             connection.execute(_RESTORE_SETTINGS, previous._asdict())
             raise
         connection.execute(_RESTORE_SETTINGS, previous._asdict())
-
-    def lock_job(self, connection: Connection, namespace: str, name: str, *, shared: bool) -> None:
-        # A row lock would need the UPDATE privilege, and shared holders could starve an exclusive request.
-        function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"
-        query = text(f"SELECT 1 FROM {function}(hashtextextended(:name, 0))")
-        connection.execute(query, {"name": f"actorjobs job {namespace} {name}"})
 
     def lock_name(self, connection: Connection, name: str) -> bool:
         query = text(direct_connection_query(connection.connection.driver_connection, _LOCK_NAME))
