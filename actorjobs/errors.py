@@ -108,7 +108,7 @@ class UnknownSchedule(ActorJobsError, LookupError):
 
 
 class DuplicateJob(ActorJobsError):
-    """Two jobs have the same name or alias."""
+    """Two jobs have the same name, or the same routing key on one queue."""
 
 
 class RegistrationClosed(ActorJobsError):

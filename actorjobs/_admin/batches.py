@@ -365,7 +365,6 @@ class Batches:
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
             self._resolver.schedule_check(batch_ids=[batch_id])
-        # Version 0.1.0 needs this wording.
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):

@@ -30,8 +30,8 @@ class Criteria(TypedDict, total=False):
 
     Attributes:
         state: A state, or a sequence of states.
-        job: A job name, or a sequence of names. A name also matches the job's aliases,
-            and a trailing `*` matches a prefix, as in `"mail*"`.
+        job: A job name, or a sequence of names. A trailing `*` matches a prefix,
+            as in `"mail*"`.
         queue: A queue name, or a sequence of names.
         tenant: A tenant (a string, an integer, or a UUID), or a sequence of tenants.
         tag: A tag that the run must have.

@@ -112,7 +112,7 @@ class MessageSender:
         text = codec.encode(codec.conform(outgoing.value) if declared else outgoing.value)[1]
         if key is None and (scope := current_effect_scope()) is not None:
             key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
-            key = ":".join(key.split(":")[:4])  # Only dispatches need the checkpoint suffix, which 0.1 lacks.
+            key = ":".join(key.split(":")[:4])  # Only dispatches need the checkpoint suffix.
         return Message(
             id=new_id(),
             recipient=recipient,

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -134,11 +134,6 @@ class JobMessage:
                     f"The {name} header is unknown. Check its spelling, or upgrade the workers. "
                     "The tenant and W3C trace headers have no prefix."
                 )
-        if self.is_from_producer and "run-id" in self.headers and "actorjobs-run-id" not in self.headers:
-            raise InvalidOption(
-                f"Expected headers with the prefix {_PREFIX}, got a message from a 0.1.0 Producer. "
-                "Upgrade the producer, and dispatch the job again."
-            )
         # RabbitMQ 3.10 packs the application properties of an AMQP 1.0 message into one header.
         packed = self.headers.get("x-amqp-1.0-app-properties")
         if (
@@ -151,7 +146,7 @@ class JobMessage:
                 "Upgrade to RabbitMQ 4, or omit them and name the job with the routing key of a bound exchange."
             )
 
-    def resolve_job(self, registered: Container[str]) -> str:
+    def resolve_job(self, find_recipient: Callable[[str], str | None]) -> str:
         """Return the name of the requested job, which may be unregistered or invalid.
 
         Raises:
@@ -159,16 +154,16 @@ class JobMessage:
         """
         if (job := self.read_text("actorjobs-job")) is not None:
             return job
-        is_final = self.is_from_producer or (self.type is not None and self.type in registered)
-        # Under a wide binding, an unknown routing key would create a run that waits forever.
-        if not is_final and self.routing_key is not None and self.routing_key in registered:
-            return self.routing_key
+        for key in (self.type, self.routing_key):
+            if key and not self.is_from_producer and (job := find_recipient(key)):
+                return job
+        # Only `type` may be unknown. Under a wide binding, a routing key would create a run that waits forever.
         if self.type:
             return self.type
         received = "neither" if self.routing_key is None else "only a routing key that names no registered job"
         raise InvalidOption(
             f"Expected the type property or the actorjobs-job header to name a job, got {received}. "
-            "Set one of them, or use a bound exchange and make the routing key a job's name or alias."
+            "Set one of them, or use a bound exchange and add the routing key to a job's routing_keys."
         )
 
     def read_text(self, name: str) -> str | None:

@@ -59,7 +59,7 @@ class Definition(JobSignature):
         script: The handler's import path, as `module:qualname`.
         retry: The retry policy.
         timeout: The time limit per attempt in seconds, or `None` for no limit.
-        aliases: The job's former names.
+        routing_keys: The names of the foreign messages that the job subscribes to.
         title: The human-readable name for a run, or `None`.
         display_fields: The payload fields that identify a run in lists.
         encrypt: Whether runs are encrypted when the runtime has encryption keys.
@@ -79,7 +79,7 @@ class Definition(JobSignature):
 
     retry: Retry = DEFAULT_RETRY
     timeout: float | None = None
-    aliases: tuple[str, ...] = ()
+    routing_keys: tuple[str, ...] = ()
     title: str | None = None
     display_fields: tuple[str, ...] = ()
     encrypt: bool = True
@@ -289,9 +289,6 @@ def define(
     checked = check_options({**options, "tags": options.get("tags") or None}, checks=JOB_CHECKS)
     _replace_retries(checked)
     declared = {option: checked.pop(option) for option in EnvelopeOptions.__annotations__ if option in checked}
-    aliases = checked.get("aliases", ())
-    if name in aliases or len(set(aliases)) < len(aliases):
-        raise InvalidOption("aliases must differ from the job's name and from each other.")
     if declared.get("unique") is not None and payload.fields is not None:
         check_fields(
             "unique", declared["unique"].by or (), [*payload.fields, *(constructor.fields if constructor else ())]

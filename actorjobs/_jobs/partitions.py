@@ -367,10 +367,19 @@ class Partitions:
 
     def reads_payload(self, job: str, queue: str) -> bool:
         """Return `True` if the partition key depends on the run's payload."""
+        return any(by not in (None, "tenant") for by in self._list_selectors(job, queue))
+
+    def key_fields(self, job: str, queue: str) -> set[str]:
+        """Return the payload fields that any `by=` of a job or its queue names."""
+        names = {name for by in self._list_selectors(job, queue) for name in field_names(by)} - {"tenant"}
+        if unique := self._jobs[job].declared.get("unique"):
+            names.update(unique.by or ())
+        return names
+
+    def _list_selectors(self, job: str, queue: str) -> tuple[By | None, ...]:
         fair_by = self._queues[queue].fair_by if queue in self._queues else None
         chunk = self._jobs[job].chunk if job in self._chunk_names else None
-        selectors = (fair_by, chunk and chunk.by, *(key.by for key in self._declared_keys(job, queue)))
-        return any(by not in (None, "tenant") for by in selectors)
+        return (fair_by, chunk.by if chunk else None, *(key.by for key in self._declared_keys(job, queue)))
 
     def weight(self, queue: str, fairness_key: str) -> float:
         return self._weights.get((queue, fairness_key), 1.0)

@@ -35,7 +35,9 @@ class Registry:
     def __init__(self, queues: Mapping[str, int | Queue], defaults: JobDefaults | None = None) -> None:
         self.defaults = defaults
         self.jobs: dict[str, Definition] = _Jobs()
-        """Definitions by job name and alias. A missing key raises `UnknownJob`."""
+        """Definitions by job name. A missing key raises `UnknownJob`."""
+        self.subscribers: dict[str, dict[str, str]] = {}
+        """The name of the job that receives a foreign message, by routing key and queue."""
         self._declared = {name: _to_queue(name, value) for name, value in queues.items()}
         self.queue_names: Mapping[str, None] = dict.fromkeys(self._declared)
         """The names of the declared queues and of the queues of registered jobs."""
@@ -46,7 +48,7 @@ class Registry:
         """Register jobs. A module or package registers all the jobs that it contains.
 
         Raises:
-            DuplicateJob: Two different jobs have the same name or alias.
+            DuplicateJob: Two different jobs have the same name, or the same routing key on one queue.
             RegistrationClosed: The pools have already started.
             InvalidOption: An item is not a job or a module, or settings conflict.
         """
@@ -60,14 +62,22 @@ class Registry:
     def _add(self, definition: Definition) -> None:
         if definition.queue in self._declared:
             definition = _apply_isolation(definition, self._declared[definition.queue])
-        for name in (definition.name, *definition.aliases):
-            existing = self.jobs.get(name)
-            if existing is not None and existing.script != definition.script:
-                raise DuplicateJob(
-                    f"Two jobs are named {name!r}: {existing.script} and {definition.script}. Rename one of them."
-                )
-            self.jobs[name] = definition
+        name = definition.name
+        existing = self.jobs.get(name)
+        if existing is not None and existing.script != definition.script:
+            raise DuplicateJob(
+                f"Two jobs are named {name!r}: {existing.script} and {definition.script}. Rename one of them."
+            )
+        self.subscribers = _map_subscribers({**self.jobs, name: definition})
+        self.jobs[name] = definition
         self.queue_names = dict.fromkeys([*(job.queue for job in self.jobs.values()), *self._declared])
+
+    def find_recipient(self, queue: str, key: str) -> str | None:
+        """Return the name of the job for a routing key or `type` that arrives on a queue."""
+        subscribers = self.subscribers.get(key, {})
+        if queue in subscribers:
+            return subscribers[queue]
+        return key if key in self.jobs else None
 
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
@@ -112,18 +122,18 @@ class Registry:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All names and aliases, sorted."""
+        """The names of the jobs, sorted."""
         return tuple(sorted(self.jobs))
 
     @property
     def versions(self) -> dict[str, int]:
-        """The newest supported payload version of each job, by name and alias."""
+        """The newest supported payload version of each job, by name."""
         return {name: definition.version for name, definition in self.jobs.items()}
 
     @property
     def definitions(self) -> tuple[Definition, ...]:
-        """The registered jobs, without duplicates for aliases."""
-        return tuple(dict.fromkeys(self.jobs.values()))
+        """The registered jobs."""
+        return tuple(self.jobs.values())
 
     def decoder(self, job: str) -> Callable[[Any], Any]:
         """Return the job's result decoder. For an unknown job, it returns plain JSON."""
@@ -158,6 +168,22 @@ class Registry:
                 f"Unknown queue {queue!r}.{did_you_mean(queue, self.queues)} "
                 "Declare queues with Runtime(queues={...})."
             )
+
+
+def _map_subscribers(jobs: Mapping[str, Definition]) -> dict[str, dict[str, str]]:
+    subscribers: dict[str, dict[str, str]] = {}
+    for job in jobs.values():
+        for key in job.routing_keys:
+            by_queue = subscribers.setdefault(key, {})
+            if key in jobs:  # A job also receives the messages that have its own name.
+                by_queue.setdefault(jobs[key].queue, key)
+            other = by_queue.setdefault(job.queue, job.name)
+            if other != job.name:
+                raise DuplicateJob(
+                    f"Jobs {other!r} and {job.name!r} both subscribe to {key!r} on queue {job.queue!r}, "
+                    "which receives each message only once. Move one of them to another queue."
+                )
+    return subscribers
 
 
 def _apply_isolation(job: Definition, queue: Queue) -> Definition:

@@ -587,7 +587,7 @@ class RunFilter:
 
     Attributes:
         state: The states to include.
-        job: One or more job names, which also match their aliases. A trailing `*`
+        job: One or more job names. A trailing `*`
             matches a prefix, as in `email*`.
         queue: One or more queue names.
         tenant: One or more tenants.
@@ -628,7 +628,7 @@ class RunFilter:
 
 
 class ExactJobs(tuple[str, ...]):
-    """A `job` criterion that matches neither aliases nor prefixes, as access checks require."""
+    """A `job` criterion that matches no prefixes, as access checks require."""
 
     __slots__ = ()
 

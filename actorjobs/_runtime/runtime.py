@@ -199,7 +199,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Raises:
             InvalidOption: An argument is invalid.
-            DuplicateJob: Two jobs have the same name or alias.
+            DuplicateJob: Two jobs have the same name, or the same routing key on one queue.
         """
         self._setting_overrides = {
             "broker_url": parse_url_argument("broker", broker),
@@ -574,7 +574,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """Build an envelope from a job name and a JSON payload, without dispatching it.
 
         Args:
-            job: The name or alias of a registered job.
+            job: The name of a registered job.
             payload: The payload, as a JSON value.
             **options: Dispatch options, as listed in `EnvelopeOptions`.
 
@@ -676,7 +676,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @property
     def job_names(self) -> tuple[str, ...]:
-        """The names and aliases of all registered jobs, sorted."""
+        """The names of all registered jobs, sorted."""
         return self._registry.names
 
     @property
@@ -692,7 +692,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Raises:
             RegistrationClosed: The actor pools have already started.
-            DuplicateJob: A name or alias is already registered for another job.
+            DuplicateJob: Another job has the same name, or the same routing key and queue.
             InvalidOption: An argument is not a job, a module, or a module name.
         """
         self._registry.add(jobs)
@@ -914,7 +914,7 @@ def get_admin(runtime: Runtime) -> AdminApi:
 
 
 def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
-    """Return the definitions by job name and alias. A missing key raises `UnknownJob`."""
+    """Return the definitions by job name. A missing key raises `UnknownJob`."""
     return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]
 
 

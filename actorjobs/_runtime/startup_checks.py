@@ -23,7 +23,7 @@ def find_startup_errors(
     for job in registry.definitions:
         reason = find_isolation_error(job, context)
         if reason:
-            errors |= {f"job {name}": reason for name in (job.name, *job.aliases)}
+            errors[f"job {job.name}"] = reason
     for schedule in schedules:
         try:
             prepare_envelope(schedule.envelope, registry)

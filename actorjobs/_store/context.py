@@ -50,7 +50,7 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, TransactionLimiter
-from actorjobs._store.sql.jobs import JobHistories
+from actorjobs._store.sql.jobs import JobRecords
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import (
     OMITTED,
@@ -107,7 +107,7 @@ class StoreContext:
         """See `Dialect.add_runs`."""
         self.partitions = Partitions({}, {})
         """The limits that this process applies."""
-        self.jobs = JobHistories(namespace, self.dialect, cipher.jobs)
+        self.jobs = JobRecords(namespace, self.dialect, cipher.jobs)
         self.identity: str | None = None
         """The ID of the database, set when the store opens."""
 

@@ -128,6 +128,7 @@ class Store:
         from actorjobs._store.search.error_groups import ErrorGroups
         from actorjobs._store.search.statistics import Statistics
         from actorjobs._store.streams import StreamStore
+        from actorjobs._store.versions.results import ResultVersionHook
 
         context = self._context
         user_transactions = self._user_transactions
@@ -139,6 +140,7 @@ class Store:
             user_transactions,
             claimer=claimer,
             hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook(), HoldHook()],
+            result_hook=ResultVersionHook(context),
             resolve_conflict=yield_to_newer_run,
         )
         self.workers = Workers(context)

@@ -35,11 +35,7 @@ class BaseDispatcher(DispatchMixin):
     """A context manager that captures the dispatches in its block as in-memory runs."""
 
     def __init__(self, jobs: Iterable[Any] = ()) -> None:
-        self._definitions = {
-            name: definition
-            for definition in map(get_definition, jobs)
-            for name in (definition.name, *definition.aliases)
-        }
+        self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
         self._runs = MemoryRuns(self._accept)
         self._override: AbstractContextManager[None] | None = None
 

@@ -322,7 +322,7 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
         "events": {"event"},
         "dependencies": {"input_fields"},
         "workers": {"host", "boot_id", "lock_path", "schedules", "queues", "metadata"},
-        "jobs": {"name", "script", "original_name", "history"},
+        "jobs": {"name", "script", "history"},
         "queues": {"name", "reconciler"},
         "schedules": {"timing", "schedules_digest", "previous_digests"},
         "limit_settings": {"rule"},

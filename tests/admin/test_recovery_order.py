@@ -178,26 +178,6 @@ async def test_poison_run_holds_its_key(make_runtime: MakeRuntime, every_url: st
         assert await rescuer.store.limits.holders(1) == {run.id: "account=7"}
 
 
-@pytest.mark.slow
-async def test_hold_survives_renaming_the_job(
-    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock
-) -> None:
-    limit = aj.Ordered(on_dead_letter="hold")
-    old = aj.job("test:old", limits=limit, retries=0)(handle)
-    new = aj.job("test:new", limits=limit, aliases=["test:old"])(handle)
-    failing.add("A")
-    async with make_runtime(old, store=every_url, clock=clock):
-        dead = await old.dispatch("A")
-        await clock.advance(1)
-    failing.clear()
-    async with make_runtime(new, store=every_url, clock=clock) as runtime:
-        await new.dispatch("B")
-        await clock.advance(5)
-        await runtime.runs.retry(dead.id)
-        await clock.advance(5)
-    assert done == ["A", "B"]
-
-
 def test_unknown_dead_letter_policy_is_rejected() -> None:
     with pytest.raises(aj.InvalidOption, match="'continue' or 'hold'"):
         aj.Ordered(on_dead_letter="block")  # type: ignore[arg-type]

@@ -87,7 +87,7 @@ def test_check_against_pending(shell: Shell, cli: Cli) -> None:
 LOOPING = """\
 import actorjobs as aj
 
-@aj.job("mail:all", aliases=["mail:everyone"])
+@aj.job("mail:all")
 async def mail_all(ctx: aj.DurableContext, emails: list[str]) -> None:
     for email in emails:
         await ctx.step("mail", print, email)

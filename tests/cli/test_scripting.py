@@ -11,7 +11,7 @@ from tests.cli.test_cli import wait_for
 from tests.cli.test_diagnostics import FakeTerminal
 
 SECRET_JOB = """
-@aj.job("auth:issue", retry=aj.Retry(attempts=1), aliases=["auth:old"], timeout=90)
+@aj.job("auth:issue", retry=aj.Retry(attempts=1), routing_keys=["auth:old"], timeout=90)
 async def issue(fail: bool) -> dict[str, str]:
     if fail:
         raise ValueError("rejected password=" + "hunter2")
@@ -29,7 +29,7 @@ def extend_app(shell: Shell, code: str) -> None:
 def test_jobs_are_listed_without_a_store(shell: Shell, cli: Cli) -> None:
     extend_app(shell, SECRET_JOB)
     issue, welcome = cli.json("jobs", "list")
-    assert (issue["name"], issue["aliases"], issue["timeout"]) == ("auth:issue", ["auth:old"], 90)
+    assert (issue["name"], issue["routing_keys"], issue["timeout"]) == ("auth:issue", ["auth:old"], 90)
     assert (welcome["queue"], welcome["max_attempts"], welcome["script"]) == ("emails", 2, "shop:welcome")
     assert "90 s" in cli("jobs", "list")[1]
     assert not list(shell.directory.glob("*.db"))

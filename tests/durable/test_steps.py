@@ -273,8 +273,8 @@ async def test_renamed_step_runs_again_and_logs_a_warning(sqlite_url: str, caplo
 
 @pytest.mark.slow
 async def test_renamed_child_job_is_not_dispatched_again(sqlite_url: str, clock: aj.VirtualClock) -> None:
-    def release(name: str, *aliases: str) -> list[Any]:
-        @aj.job(name, aliases=aliases)
+    def release(name: str) -> list[Any]:
+        @aj.job(name)
         async def mail() -> None:
             await do(name)
 
@@ -288,7 +288,7 @@ async def test_renamed_child_job_is_not_dispatched_again(sqlite_url: str, clock:
     async with aj.Runtime(store=sqlite_url, jobs=old, clock=clock):
         handle = await old[0].dispatch()
         await clock.advance(60)
-    async with aj.Runtime(store=sqlite_url, jobs=release("mail:welcome", "mail"), clock=clock) as runtime:
+    async with aj.Runtime(store=sqlite_url, jobs=release("mail:welcome"), clock=clock) as runtime:
         await clock.advance(days=2)
         assert ((await runtime.runs.get(handle.id)).state, done) == ("succeeded", ["mail"])
 

@@ -14,7 +14,7 @@ from tests.support.fleet import Fleet
 
 pytestmark = pytest.mark.slow_variants
 
-CHANGES = ["name", "optional", "field", "value", "name optional field value"]
+CHANGES = ["optional", "field", "value", "optional field value"]
 
 
 @pytest.fixture
@@ -43,11 +43,9 @@ class Release:
         apply.__annotations__ = {"item": self.model, "return": self.model}
         name = options.pop("name", "apply")
         options = {option: value(self.field) for option, value in options.items()}
-        if "field" in changes or "value" in changes:
+        if "field" in changes or "value" in changes or "version" in changes:
             options |= {"version": 2, "upcast": lambda old, _: {self.field: old.pop("account") * self.scale, **old}}
-        if "name" in changes:
-            options["aliases"] = [f"a.{name}.event", name]
-        self.job: Any = aj.job(f"new:{name}" if "name" in changes else name, **options)(apply)
+        self.job: Any = aj.job(name, **options)(apply)
 
     def item(self, account: int = 7, event: int = 1) -> Any:
         return self.model(**{self.field: account * self.scale, "event": event})
@@ -71,71 +69,104 @@ async def test_idempotency_key_survives_a_deploy_and_a_rollback(make_runtime: Ma
             await new.dispatch(after, 8, idempotency_key="a")
 
 
-@pytest.mark.parametrize("changes", CHANGES)
 @pytest.mark.parametrize(
-    "unique",
-    [lambda _: aj.Unique(period=86400), lambda by: aj.Unique([by], while_="queued", on_conflict="replace")],
-    ids=["whole payload", "debounce"],
+    ("changes", "unique"),
+    [
+        ("optional", aj.Unique(period=86400)),
+        (CHANGES[-1], aj.Unique(["event"], period=86400)),
+        (CHANGES[-1], aj.Unique(["event"], while_="queued", on_conflict="replace")),
+    ],
 )
 async def test_unique_key_survives_a_deploy_and_a_rollback(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, unique: Any
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, unique: aj.Unique
 ) -> None:
-    old, new = Release(unique=unique), Release(changes, unique=unique)
-    async with (
-        make_runtime(old.job, clock=clock).client() as before,
-        make_runtime(new.job, clock=clock).client() as after,
-    ):
-        first = await old.dispatch(before)
-        assert await new.dispatch(after) == first
-        assert await old.dispatch(after) == first, "a stored envelope, such as that of a schedule, is upcast"
-        second = await new.dispatch(after, 8)
-        assert second != first
-        if "field" in changes or "value" in changes:
-            with pytest.raises(aj.RunStateConflict, match="may duplicate"):
-                await old.dispatch(before, 8)
-            await before.runs.cancel(second)
-        else:
-            assert await old.dispatch(before, 8) == second
-        assert await old.dispatch(before) == first
+    old, new = (Release(change, unique=lambda _: unique) for change in ("", changes))
+    async with make_runtime(old.job, clock=clock).client() as before, make_runtime(new.job, clock=clock) as after:
+        first = await old.dispatch(before, delay=5)
+        assert await new.dispatch(after, delay=5) == first
+        second = await new.dispatch(after, event=2, delay=5)
+        assert await old.dispatch(before, event=2, delay=5) == second != first
+        await clock.advance(6)
+        assert [run.result[new.field] for run in await after.runs.list()] == [7 * new.scale] * 2
 
 
-async def test_digest_that_includes_defaults_is_still_found(make_runtime: MakeRuntime) -> None:
+async def test_equal_payloads_of_two_versions_are_not_duplicates(make_runtime: MakeRuntime) -> None:
+    old, new = (Release(change, unique=lambda _: aj.Unique()) for change in ("", "value"))
+    async with make_runtime(new.job).client() as runtime:
+        assert await old.dispatch(runtime, 700) != await new.dispatch(runtime, 7)
+
+
+async def test_new_name_is_a_new_job(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    old, new = Release(), Release(name="new", routing_keys=lambda _: ["apply"], queue=lambda _: "other")
+    async with make_runtime(old.job, clock=clock).client() as runtime:
+        await old.dispatch(runtime, idempotency_key="once")
+        await runtime.limits.pause("job=apply")
+    async with make_runtime(new.job, clock=clock, queues={"default": 1}) as runtime:
+        await new.dispatch(runtime, event=2, idempotency_key="once")
+        await clock.advance(5)
+        assert new.calls == [2]
+        await runtime.limits.resume("job=apply")
+        await clock.advance(5)
+        assert [group.reason for group in (await runtime.check_pending()).incompatible] == ["unknown job"]
+    async with make_runtime(old.job, new.job, clock=clock):
+        await clock.advance(5)
+    assert (old.calls, new.calls) == ([1], [2])
+
+
+async def test_limit_on_a_new_field_is_not_taken_for_a_rename(make_runtime: MakeRuntime) -> None:
+    other, old = (Release(name=name, limits=lambda by: aj.Concurrency(1, by=by)) for name in "ab")
+    new = Release("field", name="b", limits=lambda by: aj.Concurrency(5, by=by))
+    for release in (old, new, old):
+        async with make_runtime(other.job, release.job).client() as runtime:
+            run = await runtime.runs.get(await release.dispatch(runtime))
+            assert run.limits == (f"{release.field}=7",)
+
+
+@pytest.mark.parametrize(
+    ("changes", "options", "queue"),
+    [
+        ("field", {"limits": lambda by: aj.Ordered(by=by)}, 1),
+        ("value", {"unique": lambda by: aj.Unique([by])}, 1),
+        ("value", {}, aj.Queue(limit=aj.Concurrency(1, by="account"))),
+        ("value", {}, aj.Queue(fair_by="account")),
+    ],
+)
+async def test_changed_key_fails_the_check_and_warns_once(
+    make_runtime: MakeRuntime,
+    clock: aj.VirtualClock,
+    caplog: pytest.LogCaptureFixture,
+    changes: str,
+    options: Any,
+    queue: Any,
+) -> None:
+    old, harmless, new = (Release(change, **options) for change in ("", "version", changes))
+    async with make_runtime(harmless.job, clock=clock, queues={"default": queue}).client() as runtime:
+        for account in (7, 8):
+            await old.dispatch(runtime, account, delay=2)
+        assert not (await runtime.check_pending()).incompatible
+    async with make_runtime(new.job, clock=clock, queues={"default": queue}) as runtime:
+        [group] = (await runtime.check_pending()).incompatible
+        assert group.reason.startswith(f"changed key: the upcast changes {new.field!r}")
+        await clock.advance(5)
+    assert new.calls == [1, 1]
+    assert caplog.text.count("order and limits may not hold") == 1
+
+
+async def test_key_function_sees_the_upcast_payload(make_runtime: MakeRuntime) -> None:
+    new = Release("field value", limits=lambda _: aj.Concurrency(1, by=lambda item: item.account_id, key="account"))
+    async with make_runtime(new.job).client() as runtime:
+        assert (await runtime.runs.get(await Release().dispatch(runtime))).limits == ("account=700",)
+        assert not (await runtime.check_pending()).incompatible
+
+
+async def test_retry_without_the_definition_finds_a_duplicate(make_runtime: MakeRuntime) -> None:
     release = Release("optional", unique=lambda _: aj.Unique())
-    envelope = release.job.envelope(release.item()).model_copy(update={"unique": aj.Unique().to_json()})
-    async with make_runtime().client() as before:
-        first = await before.dispatch(envelope)
-    async with make_runtime(release.job).client() as after:
-        assert await release.dispatch(after) == first.id
-
-
-async def test_stored_rule_has_only_the_keys_that_0_1_accepts(make_runtime: MakeRuntime) -> None:
-    release = Release("optional", unique=lambda _: aj.Unique())
-    assert "optional" not in release.job.envelope(release.item()).model_dump_json()
     async with make_runtime(release.job).client() as runtime, make_runtime().client() as operator:
         first = await release.dispatch(runtime)
-        assert (await runtime.runs.get(first)).uniqueness_config == aj.Unique().to_json()
         await runtime.runs.cancel(first)
         await release.dispatch(runtime)
         with pytest.raises(aj.DuplicateRun):
             await operator.runs.retry(first)
-
-
-@pytest.mark.parametrize(("by", "is_readable"), [(["event"], True), (None, False)])
-async def test_succeeded_run_does_not_block_its_period_after_a_rollback(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, by: list[str] | None, is_readable: bool
-) -> None:
-    old, new = (Release(change, unique=lambda _: aj.Unique(by, period=86400)) for change in ("", "field"))
-    async with make_runtime(new.job, clock=clock) as runtime:
-        first = await new.dispatch(runtime)
-        await clock.settle()
-    async with make_runtime(old.job, clock=clock) as runtime:
-        if is_readable:
-            assert await old.dispatch(runtime) == first
-        else:
-            with pytest.raises(aj.RunStateConflict, match=f"runs delete {first}"):
-                await old.dispatch(runtime, event=2)
-            await runtime.runs.delete(first)
-        assert await old.dispatch(runtime, event=2) != first
 
 
 async def test_retry_is_not_told_to_wait_for_the_key_of_a_period(
@@ -151,18 +182,17 @@ async def test_retry_is_not_told_to_wait_for_the_key_of_a_period(
             await runtime.runs.retry(first)
 
 
-@pytest.mark.parametrize("changes", ["name", "field"])
+@pytest.mark.parametrize("changes", ["version", "optional"])
 async def test_racing_releases_create_one_run(make_runtime: MakeRuntime, changes: str) -> None:
     old, new = (Release(change, unique=lambda by: aj.Unique([by])) for change in ("", changes))
     async with make_runtime(old.job).client() as before, make_runtime(new.job).client() as after:
         for tenant in "abcdefgh":
             racing = old.dispatch(before, tenant=tenant), new.dispatch(after, tenant=tenant)
-            results = await asyncio.gather(*racing, return_exceptions=True)
-            assert len({result for result in results if not isinstance(result, aj.RunStateConflict)}) == 1
+            assert len(set(await asyncio.gather(*racing))) == 1
 
 
 async def test_retry_finds_a_duplicate_from_a_newer_release(make_runtime: MakeRuntime) -> None:
-    old, new = (Release(change, unique=lambda by: aj.Unique([by])) for change in ("", CHANGES[-1]))
+    old, new = (Release(change, unique=lambda by: aj.Unique([by])) for change in ("", "version optional"))
     async with make_runtime(old.job).client() as before, make_runtime(new.job).client() as after:
         first = await old.dispatch(before)
         await before.runs.cancel(first)
@@ -172,26 +202,7 @@ async def test_retry_finds_a_duplicate_from_a_newer_release(make_runtime: MakeRu
                 await runtime.runs.retry(first)
 
 
-async def test_identity_outlives_two_renames_and_the_aliases(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    async def pay() -> None: ...
-
-    run_ids = set[str]()
-    for name, *aliases in ("m", "zm", "azm", "a"):
-        job = aj.job(name, aliases=aliases)(pay)
-        async with make_runtime(job, clock=clock) as runtime:
-            if name == "m":
-                await runtime.limits.pause("job=m")
-            run_ids.add((await job.options(idempotency_key="once").dispatch()).id)
-            await job.dispatch()
-            await clock.advance(2)
-    async with make_runtime(clock=clock).client() as operator:
-        assert [run.attempt for run in await operator.runs.list(job="z")] == [0] * 5
-        await operator.limits.resume("job=a")
-        assert not await operator.limits.list()
-    assert len(run_ids) == 1
-
-
-@pytest.mark.parametrize("changes", ["name", "field", CHANGES[-1]])
+@pytest.mark.parametrize("changes", ["version", "optional"])
 @pytest.mark.parametrize("limits", [lambda by: aj.Ordered(by=by), lambda _: aj.Ordered()], ids=["per key", "per job"])
 async def test_order_holds_during_a_rolling_deploy(runs_url: str, changes: str, limits: Any) -> None:
     calls: list[int] = []
@@ -208,7 +219,7 @@ async def test_order_holds_during_a_rolling_deploy(runs_url: str, changes: str, 
     assert calls == [1, -1, 2, -2, 3, -3, 4, -4, 5, -5]
 
 
-@pytest.mark.parametrize("changes", ["name", "field"])
+@pytest.mark.parametrize("changes", ["version", "optional"])
 @pytest.mark.parametrize("delay", [None, 1])
 async def test_order_holds_after_a_rollback(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, delay: float | None
@@ -225,54 +236,8 @@ async def test_order_holds_after_a_rollback(
     assert calls == [1, 2, 3]
 
 
-async def test_rate_window_and_pause_follow_a_renamed_field(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    old, new = (Release(change, limits=lambda by: aj.Rate(1, per=60, by=by)) for change in ("", "name field"))
-    async with make_runtime(old.job, clock=clock) as runtime:
-        await runtime.limits.pause("account=8")
-        await old.dispatch(runtime)
-        await clock.settle()
-    async with make_runtime(new.job, clock=clock) as runtime:
-        for account in (7, 8, 9):
-            await new.dispatch(runtime, account, account)
-        await clock.advance(5)
-        assert new.calls == [9]
-        await runtime.limits.resume("account_id=8")
-        await clock.advance(60)
-        assert new.calls == [9, 8, 7]
-
-
-@pytest.mark.parametrize(("changes", "ordered"), [("name field value", False), ("value", True)])
-async def test_older_run_stays_paused_if_an_upcast_changes_its_key(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str, ordered: bool
-) -> None:
-    def limit(by: str) -> Any:
-        return aj.Ordered(by=by) if ordered else aj.Concurrency(1, by=by)
-
-    old, new = (Release(change, limits=limit) for change in ("", changes))
-    async with make_runtime(old.job, clock=clock).client() as client:
-        await client.limits.pause("account=7")
-        await old.dispatch(client, 7, 1)
-        await old.dispatch(client, 7, 2, delay=2)
-        await old.dispatch(client, 8, 3)
-    async with make_runtime(new.job, clock=clock) as runtime:
-        await clock.advance(5)
-        assert new.calls == [3]
-        await runtime.limits.resume("account=7")
-        await clock.advance(5)
-        assert new.calls == [3, 1, 2]
-
-
-@pytest.mark.parametrize(("changes", "reasons"), [("field", []), ("value", ["lost override"])])
-async def test_check_reports_a_lost_pause(make_runtime: MakeRuntime, changes: str, reasons: list[str]) -> None:
-    old, new = (Release(change, limits=lambda by: aj.Concurrency(1, by=by)) for change in ("", changes))
-    async with make_runtime(old.job).client() as before, make_runtime(new.job).client() as after:
-        await old.dispatch(before)
-        await before.limits.pause("account=7")
-        assert [group.reason.partition(":")[0] for group in (await after.check_pending()).incompatible] == reasons
-
-
-async def test_chunk_spans_a_rename_and_an_upcast(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    old, new = Release(), Release("field")
+async def test_chunk_spans_an_upcast(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    old, new = Release(), Release()
     sizes: list[int] = []
 
     def define(release: Release, name: str, **options: Any) -> Any:
@@ -283,7 +248,7 @@ async def test_chunk_spans_a_rename_and_an_upcast(make_runtime: MakeRuntime, clo
         return aj.job(name, chunk=aj.Chunk(5, wait=2, by=release.field), **options)(apply)
 
     old.job = define(old, "a")
-    new.job = define(new, "b", aliases=["a"], version=2, upcast=lambda old, _: {"account_id": old["account"], **old})
+    new.job = define(new, "a", version=2, upcast=lambda old, _: old)
     async with make_runtime(old.job, clock=clock).client() as runtime:
         for account in (7, 8):
             await old.dispatch(runtime, account)
@@ -293,31 +258,8 @@ async def test_chunk_spans_a_rename_and_an_upcast(make_runtime: MakeRuntime, clo
     assert sorted(sizes) == [1, 2]
 
 
-@pytest.mark.parametrize(
-    ("first", "later", "bound"),
-    [
-        ("value", "value", {}),
-        ("value", "value", {"account": 7}),
-        ("field value", "field value", {"event": 1}),
-        ("", "field value", {"event": 1}),
-    ],
-)
-async def test_old_chain_is_upcast_once(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, first: str, later: str, bound: dict[str, int]
-) -> None:
-    a, b, c = (Release(name=name, unique=lambda by: aj.Unique([by])) for name in "abc")
-    async with make_runtime(a.job, b.job, c.job, clock=clock).client():
-        handle = await aj.chain(a.job.step(a.item()), b.job.step(**bound), c.job.step(**bound)).dispatch()
-    a, b, c = (Release(first if name == "a" else later, name=name, unique=lambda by: aj.Unique([by])) for name in "abc")
-    async with make_runtime(a.job, b.job, c.job, clock=clock) as runtime:
-        await clock.advance(5)
-        assert (await runtime.runs.get(handle.id)).result == {c.field: 700, "event": 1}
-
-
 @pytest.mark.parametrize("changes", ["value", CHANGES[-1]])
-async def test_old_result_is_upcast_for_a_new_link(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str
-) -> None:
+async def test_new_link_refuses_an_old_result(make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: str) -> None:
     old = Release(name="a")
     async with make_runtime(old.job, clock=clock) as runtime:
         await old.dispatch(runtime, idempotency_key="once")
@@ -326,12 +268,10 @@ async def test_old_result_is_upcast_for_a_new_link(
     async with make_runtime(a.job, b.job, clock=clock):
         handle = await aj.chain(a.job.options(idempotency_key="once").step(a.item()), b.job.step(event=2)).dispatch()
         await clock.advance(5)
-        assert await handle.result() == b.item(event=2)
+        assert "not dispatched for version 1" in str((await handle.run()).reason)
 
 
-async def test_link_that_cannot_be_upcast_in_part_is_dead_lettered(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock
-) -> None:
+async def test_link_that_would_mix_versions_is_dead_lettered(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
     async def charge(amount: int, fee: int) -> dict[str, int]:
         return {"amount": amount}
 
@@ -350,42 +290,8 @@ async def test_link_that_cannot_be_upcast_in_part_is_dead_lettered(
         assert (await replay.run()).result == {"amount": 500}
 
 
-@pytest.mark.parametrize("has_link", [True, False])
-async def test_pending_link_takes_a_new_optional_field(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock, has_link: bool
-) -> None:
-    @aj.job("quote")
-    async def quote() -> dict[str, Any]:
-        return {"account": 7, "event": 1, "note": "new", "unknown": 0}
-
-    old, new = Release(), Release("optional")
-    async with make_runtime(quote, old.job, clock=clock).client():
-        handle = await aj.chain(quote.step(), old.job.step(event=2)).dispatch()
-    jobs = [quote, new.job] if has_link else [quote]
-    async with make_runtime(new.job, clock=clock).client(), make_runtime(*jobs, clock=clock) as runtime:
-        await clock.advance(5)
-        assert (await runtime.runs.get(handle.id)).payload == {"account": 7, "event": 2, "note": "new"}
-
-
-async def test_link_waits_only_for_a_version_that_is_deployed(
-    make_runtime: MakeRuntime, clock: aj.VirtualClock
-) -> None:
-    a, b = (Release(name=name) for name in "ab")
-    new_a, new_b = (Release("value", name=name) for name in "ab")
-    async with make_runtime(a.job, b.job, clock=clock).client():
-        handle = await aj.chain(a.job.step(a.item()), b.job.step()).dispatch()
-    async with make_runtime(new_b.job, clock=clock):
-        pass
-    async with make_runtime(new_a.job, clock=clock) as runtime:
-        await clock.advance(5)
-        assert "newest version" in str((await runtime.runs.explain(handle.id)).reasons)
-    async with make_runtime(new_a.job, b.job, clock=clock):
-        await clock.advance(60)
-    assert b.calls == [1]
-
-
 @pytest.mark.parametrize("has_child", [True, False])
-async def test_checkpointed_step_finds_the_effects_of_0_1(
+async def test_checkpointed_step_finds_keys_without_a_checkpoint(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, has_child: bool
 ) -> None:
     child = Release()
@@ -437,21 +343,8 @@ async def test_step_does_not_repeat_its_dispatches(make_runtime: MakeRuntime, cl
     assert (old.calls, sorted(new.calls)) == ([1, 1], [1, 2])
 
 
-async def test_early_message_reaches_a_run_with_the_new_name(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    async def order(ctx: aj.DurableContext) -> None:
-        await ctx.wait_for("paid")
-
-    old, new = aj.job("a")(order), aj.job("b", aliases=["a"])(order)
-    async with make_runtime(old, clock=clock) as runtime:
-        await runtime.runs.send(old.key("order-7"), "paid")
-    async with make_runtime(new, clock=clock):
-        handle = await new.options(idempotency_key="order-7").dispatch()
-        await clock.advance(5)
-        assert (await handle.run()).state == "succeeded"
-
-
 async def test_keys_are_found_in_a_transaction(make_runtime: MakeRuntime) -> None:
-    old, new = Release(), Release("name optional")
+    old, new = Release(), Release("optional")
     async with make_runtime(old.job).client() as before, make_runtime(new.job).client() as after:
         first = await new.dispatch(after, idempotency_key="once")
         async with before.store.engine.begin() as tx:

@@ -72,16 +72,37 @@ async def test_new_parameter_of_an_isolated_handler(make_runtime: MakeRuntime) -
         await becomes(is_postponed)
 
 
-async def test_ambiguous_result_stops_a_chain(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    review, old, new = Release(name="review"), Release(), Release("value")
-    async with make_runtime(review.job, old.job, clock=clock).client():
-        ambiguous = await aj.chain(review.job.step(review.item()), old.job.step()).dispatch()
-        bound = await aj.chain(review.job.step(review.item()), old.job.step(account=5)).dispatch()
-    async with make_runtime(review.job, new.job, clock=clock) as runtime:
+@pytest.mark.parametrize("unique", [False, aj.Unique()])
+async def test_link_is_not_upcast_after_an_older_worker_unblocks_it(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, unique: Any
+) -> None:
+    review, old, new = Release(name="review"), Release(unique=lambda _: unique), Release("value")
+    async with make_runtime(review.job, new.job, clock=clock).client() as runtime:
+        link = await aj.chain(review.job.step(review.item()), old.job.step()).dispatch()
+        await aj.chain(review.job.step(review.item()), old.job.step(old.item(event=2))).dispatch()
+        [blocked] = (await runtime.check_pending()).incompatible
+        async with make_runtime(review.job, clock=clock):
+            await clock.advance(5)
+        assert (await runtime.check_pending()).incompatible == (blocked,)
+        assert (blocked.reason.partition(":")[0], blocked.examples) == ("mixed versions", (link.id,))
+    async with make_runtime(new.job, clock=clock) as runtime:
         await clock.advance(5)
-        assert "has kept its version" in str((await runtime.runs.get(ambiguous.id)).reason)
-        assert (await runtime.runs.get(bound.id)).result == {"account": 500, "event": 1}
-    assert new.calls == [1]
+        assert "runs retry" not in str((await runtime.runs.explain(link.id)).reasons)
+        replay = await runtime.runs.replay(link.id)
+        await clock.advance(5)
+        assert "with a complete payload" in (await replay.run()).errors[-1].message
+        await runtime.runs.replay(replay.id, payload=new.item(event=3))
+        await clock.advance(5)
+    assert new.calls == [2, 3]
+
+
+async def test_older_link_refuses_a_newer_result(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    old, new, last = Release(), Release("value"), Release(name="last")
+    async with make_runtime(new.job, last.job, clock=clock) as runtime:
+        link = await aj.chain(old.job.options(delay=2).step(old.item()), last.job.step()).dispatch()
+        assert [group.examples for group in (await runtime.check_pending()).incompatible] == [(link.id,)]
+        await clock.advance(5)
+        assert ((await link.run()).state, last.calls) == ("dead_lettered", [])
 
 
 @pytest.mark.parametrize("awaited", [True, False])
@@ -106,27 +127,10 @@ async def test_check_reports_an_older_result(make_runtime: MakeRuntime, clock: a
     assert group.reason.startswith("older result")
 
 
-async def test_derived_keys_survive_renaming_the_parent(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    keys: list[str] = []
-
-    @aj.job("child")
-    async def child(ctx: aj.JobContext, token: str) -> None:
-        keys.append(ctx.idempotency_key + token)
-
-    async def order(ctx: aj.DurableContext) -> None:
-        await ctx.dispatch("child", child, str(ctx.uuid("token")))
-        raise aj.Fail("out of stock")
-
-    for name, *aliases in ("a", "ba", "cb"):
-        parent = aj.job(name, aliases=aliases)(order)
-        async with make_runtime(parent, child, clock=clock):
-            await parent.options(idempotency_key="order-7", on_failed_key="new").dispatch()
-            await clock.advance(1)
-    assert keys == [keys[0]] * 3
-
-
 @pytest.mark.parametrize("sealed", [True, False])
-@pytest.mark.parametrize("changes", [("", "name", ""), ("", CHANGES[-1], CHANGES[-1]), ("value", "", "value", "value")])
+@pytest.mark.parametrize(
+    "changes", [("", "optional", ""), ("", CHANGES[-1], CHANGES[-1]), ("value", "", "value", "value")]
+)
 async def test_batch_is_resumed_after_its_callback_changes(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, changes: tuple[str, ...], sealed: bool
 ) -> None:
@@ -151,43 +155,27 @@ async def test_batch_is_resumed_after_its_callback_changes(
     assert (member.calls, calls) == ([1], [1])
 
 
-async def test_queue_limit_follows_a_renamed_field(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
-    calls: list[int] = []
-    for changes, accounts in (("", [7]), ("field", [7, 8])):
-        release = Release(changes, calls=calls)
-        queue = aj.Queue(limit=aj.Rate(1, per=60, by=release.field))
-        async with make_runtime(release.job, queues={"default": queue}, clock=clock) as runtime:
-            for account in accounts:
-                await release.dispatch(runtime, account, account)
-            await clock.advance(2)
-    assert calls == [7, 8]
-
-
-@pytest.mark.parametrize("source", ["plain", "step", "dispatch", "key", "schedule"])
+@pytest.mark.parametrize("source", ["plain", "step"])
 async def test_refused_dispatch_waits_for_the_newer_release(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, source: str
 ) -> None:
-    old, new = (Release(change, unique=lambda by: source != "key" and aj.Unique([by])) for change in ("", "value"))
+    old, new = Release(), Release("value")
 
     async def send() -> None:
-        await (old.dispatch(runtime, idempotency_key="once") if source == "key" else old.dispatch(runtime, 8, 2))
+        await old.dispatch(runtime, idempotency_key="once")
 
     async def durable(ctx: aj.DurableContext) -> None:
-        await (ctx.dispatch("send", old.job, old.item(8, 2)) if source == "dispatch" else ctx.step("send", send))
+        await ctx.step("send", send)
 
     handler: Any = send if source == "plain" else durable
-    parent = aj.job("parent", retry=aj.Retry(1 if source == "dispatch" else 2, aj.Fixed(1)))(handler)
+    parent = aj.job("parent", retry=aj.Retry(2, aj.Fixed(1)))(handler)
     async with make_runtime(new.job, clock=clock).client() as runtime:
         await new.dispatch(runtime, idempotency_key="once")
-        if source == "schedule":
-            await runtime.schedules.put(aj.Schedule("hourly", job=old.job.envelope(old.item(8, 2)), every=3600))
-    await clock.advance(3600)
     async with make_runtime(parent, old.job, clock=clock) as runtime:
-        if source != "schedule":
-            await parent.dispatch()
+        await parent.dispatch()
         await clock.advance(5)
     await clock.advance(60)
     async with make_runtime(parent, new.job, clock=clock) as runtime:
         await clock.advance(2)
         assert {run.state for run in await runtime.runs.list()} == {"succeeded"}
-    assert sorted(new.calls) == ([1] if source == "key" else [1, 2])
+    assert new.calls == [1]

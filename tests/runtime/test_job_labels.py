@@ -18,7 +18,7 @@ class Confirmation(BaseModel):
     pin: Annotated[str, Field(repr=False)]
 
 
-@aj.job("mail:confirm", title="order confirmation", display_fields=["order_id", "customer"], aliases=["mail:old"])
+@aj.job("mail:confirm", title="order confirmation", display_fields=["order_id", "customer"])
 async def confirm(order_id: int, customer: str, pin: Annotated[str, Field(repr=False)]) -> None: ...
 
 
@@ -30,17 +30,18 @@ async def test_job_labels_come_from_worker_metadata(make_runtime: MakeRuntime) -
     async with make_runtime(confirm, other) as runtime, make_runtime().client() as client:
         workers = await client.store.workers.list()
         for labels in (JobLabels(get_definitions(client), workers), JobLabels(get_definitions(runtime), ())):
-            for job in ("mail:confirm", "mail:old"):
-                assert (labels.title(job), [*labels.display_fields(job)]) == (
-                    "order confirmation",
-                    ["order_id", "customer"],
-                )
+            assert (labels.title("mail:confirm"), [*labels.display_fields("mail:confirm")]) == (
+                "order confirmation",
+                ["order_id", "customer"],
+            )
             for job in ("mail:other", "mail:nowhere"):
                 assert (labels.title(job), [*labels.display_fields(job)]) == (None, [])
 
 
-async def test_secret_fields_are_redacted_under_aliases_too(make_runtime: MakeRuntime) -> None:
+async def test_secret_fields_are_redacted_without_the_definition(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm), make_runtime().client() as client:
         redactors = await get_admin(client).reports.redactors()
-        for job in ("mail:confirm", "mail:old"):
-            assert redactors.for_job(job).content({"pin": "1234", "order_id": 7}) == {"pin": REDACTED, "order_id": 7}
+        assert redactors.for_job("mail:confirm").content({"pin": "1234", "order_id": 7}) == {
+            "pin": REDACTED,
+            "order_id": 7,
+        }

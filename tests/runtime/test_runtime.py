@@ -34,7 +34,7 @@ async def echo(payload: Work) -> int:
     return payload.n
 
 
-@aj.job("test:wait", queue="waiting", aliases=["test:wait-old"])
+@aj.job("test:wait", queue="waiting", routing_keys=["test:wait-old"])
 async def wait_long(payload: Work, ctx: aj.JobContext) -> str:
     await asyncio.sleep(payload.n)
     return "waited"
@@ -109,7 +109,7 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
         with pytest.raises(aj.InvalidOption):
             make_runtime(invalid)
     runtime = make_runtime("tests.runtime.test_runtime")
-    assert {"test:echo", "test:wait", "test:wait-old"} <= set(runtime.job_names)
+    assert {"test:echo", "test:wait"} <= set(runtime.job_names)
     async with runtime:
         for job in (echo, late):
             with pytest.raises(aj.errors.RegistrationClosed):
@@ -117,10 +117,22 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
     runtime.register(echo)
 
 
-async def test_an_alias_keeps_an_old_name_working(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(wait_long) as runtime:
-        old = aj.JobRef("test:wait-old", Work, str, queue="waiting")
-        assert await (await runtime.dispatch(old, Work())).result(timeout=60) == "waited"
+def test_a_routing_key_is_not_a_job_name(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(wait_long)
+    assert runtime.job_names == ("test:wait",)
+    with pytest.raises(aj.errors.UnknownJob):
+        runtime.envelope("test:wait-old", {})
+
+
+@pytest.mark.parametrize("key", ["test:wait", "test:wait-old"])
+def test_subscribers_of_one_event_need_their_own_queues(make_runtime: MakeRuntime, key: str) -> None:
+    async def audit() -> None: ...
+
+    make_runtime(wait_long, aj.job("test:audit", routing_keys=[key])(audit))
+    rival = aj.job("test:audit", queue="waiting", routing_keys=[key])(audit)
+    for jobs in ([wait_long, rival], [rival, wait_long]):
+        with pytest.raises(aj.errors.DuplicateJob, match="both subscribe"):
+            make_runtime(*jobs)
 
 
 async def test_unknown_queue_error_suggests_the_closest_name(make_runtime: MakeRuntime) -> None:

@@ -23,6 +23,7 @@ from tests.simulation.features import (
     DEADLINE,
     EXPIRY,
     LATENCY,
+    LIMIT_CHANGES,
     ORDERS,
     RATE_PERIOD,
     SAGAS,
@@ -34,7 +35,6 @@ from tests.simulation.ledger import Request
 from tests.simulation.service import Service
 
 RETRY = aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF))
-PREFIXES = {"rename_jobs": "new:", "rename_again": "billing:"}
 
 dependencies = Dependencies()
 
@@ -55,8 +55,8 @@ async def get_session() -> AsyncIterator[Any]:
 
 
 @cache
-def build_model(account_field: str, cents_per_unit: int, has_note: bool) -> Any:
-    fields: dict[str, Any] = {"number": int, "email": str, account_field: int, "amount": int, "month": (int, 1)}
+def build_model(cents_per_unit: int, has_note: bool) -> Any:
+    fields: dict[str, Any] = {"number": int, "email": str, "account": int, "amount": int, "month": (int, 1)}
     model: Any = create_model("Item", **fields, **({"note": (str, "")} if has_note else {}))
     model.cents_per_unit = cents_per_unit
     return model
@@ -69,8 +69,7 @@ class Release:
         self.mixins = mixins
         self.changes = changes
         self.queue = "other" if "move_queue" in changes else "default"
-        self._account = "account_id" if "rename_field" in changes else "account"
-        self._model = build_model(self._account, 1 if "use_cents" in changes else 100, "add_field" in changes)
+        self._model = build_model(1 if "use_cents" in changes else 100, "add_field" in changes)
         self._upcasts = [change for change in changes if change in UPCASTS]
         self.version = 1 + len(self._upcasts)
         self.job = cache(self._define)
@@ -80,36 +79,37 @@ class Release:
 
     def item(self, request: Request) -> Any:
         amount = CENTS // self._model.cents_per_unit
-        return self._model(
-            number=request.number, email=request.email, amount=amount, **{self._account: request.account}
-        )
+        return self._model(number=request.number, email=request.email, amount=amount, account=request.account)
 
     def _upcast(self, payload: dict[str, Any], version: int) -> dict[str, Any]:
         for change in self._upcasts[version - 1 :]:
-            if change == "rename_field":
-                payload["account_id"] = payload.pop("account")
-            else:
+            if change == "use_cents":
                 payload["amount"] *= 100
         return payload
 
     def _define(self, name: str) -> Any:
-        aliases: list[str] = []
-        current = name
-        for change in self.changes:
-            if change in PREFIXES:
-                aliases, current = [*aliases, current], PREFIXES[change] + name
-            elif change == "drop_aliases":
-                aliases = []
         options = {
-            "aliases": aliases,
             "queue": self.queue,
             "retry": RETRY,
-            "plaintext_fields": [self._account, "number"],
+            "plaintext_fields": ["account", "number"],
         }
         if self._upcasts:
             options |= {"version": self.version, "upcast": self._upcast}
         handler = self._plain_handlers(name).get(name) or self._durable_handlers(name).get(name) or self._default(name)
-        return aj.job(current, **options | self._mixins(name) | self._options(name))(handler)
+        options |= self._mixins(name) | self._options(name)
+        return aj.job(name, **options | self._change_limits(name, options.get("limits")))(handler)
+
+    def _change_limits(self, name: str, declared: object) -> dict[str, Any]:
+        """Add, alter, or remove a second limit, which must not disturb the declared one."""
+        changes = [change for change in self.changes if change in LIMIT_CHANGES]
+        if not changes or changes[-1] == "remove_limit":
+            return {}
+        extra = {
+            "add_limit": aj.Concurrency(1, by="account", key=f"{name}-account"),
+            "raise_limit": aj.Concurrency(3, by="account", key=f"{name}-account"),
+            "replace_limit": aj.Concurrency(2, by="number"),
+        }[changes[-1]]
+        return {"limits": [declared, extra] if declared else extra}
 
     def _mixins(self, name: str) -> dict[str, Any]:
         options: dict[str, Any] = {}
@@ -120,32 +120,31 @@ class Release:
         if self._is_chunked(name):
             options["chunk"] = aj.Chunk(2)
         elif "all_ordered" in self.mixins and name != "chunked":
-            options["limits"] = aj.Ordered(by=self._account, key=name)
+            options["limits"] = aj.Ordered(by="account", key=name)
         return options
 
     def _is_chunked(self, name: str) -> bool:
         return "all_chunked" in self.mixins and name in ("plain", "unique", "pack", "left", "join", "part1", "then")
 
     def _options(self, name: str) -> dict[str, Any]:
-        account = self._account
         return {
             "plain": {"retry": aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF), max_elapsed=SNOOZE - BACKOFF), "encrypt": False},
             "sync": {"retry": None, "retries": ATTEMPTS - 1, "retry_delay": BACKOFF},
             "expiring": {"expires_in": EXPIRY},
             "distinct": {"unique": aj.Unique()},
-            "unique": {"unique": aj.Unique(by=[account])},
-            "throttled": {"unique": aj.Unique(by=[account], period=3600)},
+            "unique": {"unique": aj.Unique(by=["account"])},
+            "throttled": {"unique": aj.Unique(by=["account"], period=3600)},
             "latest": {
-                "unique": aj.Unique(by=[account], while_="queued", on_conflict="replace"),
-                "limits": aj.Concurrency(1, by=account, key="latest"),
+                "unique": aj.Unique(by=["account"], while_="queued", on_conflict="replace"),
+                "limits": aj.Concurrency(1, by="account", key="latest"),
             },
-            "limited": {"limits": aj.Concurrency(1, by=account, key="limited")},
+            "limited": {"limits": aj.Concurrency(1, by="account", key="limited")},
             "rated": {"limits": aj.Rate(1, per=RATE_PERIOD)},
             "paced": {"limits": aj.Rate(1, per=RATE_PERIOD)},
             "breaker": {"limits": aj.Breaker(after=2, of=3, pause=RATE_PERIOD)},
-            "ordered": {"limits": aj.Ordered(by=account)},
-            "held": {"limits": aj.Ordered(by=account, on_dead_letter="hold")},
-            "chunked": {"chunk": aj.Chunk(3, wait=2, by=account)},
+            "ordered": {"limits": aj.Ordered(by="account")},
+            "held": {"limits": aj.Ordered(by="account", on_dead_letter="hold")},
+            "chunked": {"chunk": aj.Chunk(3, wait=2, by="account")},
             "streamed": {"timeout": LATENCY - 1, "on_lease_loss": "continue"},
             "deadline": {"deadline": DEADLINE},
             "order": {"messages": {"approved": None}},

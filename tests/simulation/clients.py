@@ -9,7 +9,7 @@ from typing import Any
 import actorjobs as aj
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import commit
-from tests.simulation.features import DEADLINE, KEYED, ORDERED, ORDERS, RETENTION, TRANSACTIONAL, UNIQUE
+from tests.simulation.features import DEADLINE, KEYED, ORDERED, ORDERS, RETENTION, TRANSACTIONAL
 from tests.simulation.invariants import check_dispatch, expect
 from tests.simulation.ledger import Request
 
@@ -47,6 +47,7 @@ class Clients:
         if request is None or request.asked & {"delete", "erase", "refuse"}:
             return
         is_waiting = request.kind == "distinct" and not (request.calls or request.asked)
+        is_waiting &= request.version == self._cluster.releases[0].version  # Each version has its own keys.
         if is_waiting or (self._is_keyed(request) and self._cluster.clock.monotonic() - request.at < RETENTION):
             has_compensated = any(call.effect == "refund" for call in request.calls)
             may_refuse = has_compensated or self._may_meet_newer_runs(request)
@@ -60,10 +61,7 @@ class Clients:
 
     def _may_meet_newer_runs(self, request: Request) -> bool:
         """Return whether a key may belong to a run that the web process is too old to read."""
-        has_key = (
-            self._is_keyed(request) or request.kind in (*UNIQUE, "distinct") or "all_unique" in self._cluster.settings
-        )
-        return has_key and self._cluster.releases[0].version < self._cluster.latest.version
+        return self._is_keyed(request) and self._cluster.releases[0].version < self._cluster.latest.version
 
     async def approve(self, number: int) -> None:
         request = self._ledger.requests.get(number)

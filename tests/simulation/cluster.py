@@ -11,7 +11,7 @@ from typing import Any, Self
 import actorjobs as aj
 from actorjobs._model.lease import MIN_LEASE
 from actorjobs._runtime.runtime import open_undeployed
-from tests.simulation.application import PREFIXES, Release, get_release
+from tests.simulation.application import Release, get_release
 from tests.simulation.databases import Database
 from tests.simulation.features import FAILED, MIXINS
 from tests.simulation.service import Service
@@ -72,15 +72,14 @@ class Cluster(Fleet):
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""
         release = get_release(tuple(dict.fromkeys((*self.latest.changes, *changes))), self.latest.mixins)
-        if {"remove_job", "drop_aliases"}.isdisjoint(changes) or await self._may_remove_names(release):
+        if "remove_job" not in changes or await self._may_remove_names(release):
             self._history.append(release)
             self._target = release
             self.service.ledger.version = release.version
 
     async def _may_remove_names(self, release: Release) -> bool:
         """Return whether nothing dispatches the names that a release removes, and its check passes."""
-        has_rename = any(change in PREFIXES for change in release.changes[len(self.latest.changes) :])
-        if has_rename or any(running is not self.latest for running in self.releases.values()):
+        if any(running is not self.latest for running in self.releases.values()):
             return False
         async with open_undeployed(self._new_client(release)) as client:
             failed = await client.runs.list(state=FAILED, search_seconds=60)

@@ -68,9 +68,10 @@ MIXINS = ("all_unique", "all_ordered", "all_limited", "all_chunked")
 """The settings that add a feature to every job that lacks it, without changing its effects."""
 SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_worker")
 
-UPCASTS = ("rename_field", "use_cents")
+UPCASTS = ("bump_version", "use_cents")
+LIMIT_CHANGES = ("add_limit", "raise_limit", "replace_limit", "remove_limit")
 CHANGES = {
-    **dict.fromkeys((*UPCASTS, "add_field", "rename_jobs", "rename_again", "drop_aliases", "move_queue"), tuple(KINDS)),
+    **dict.fromkeys((*UPCASTS, *LIMIT_CHANGES, "add_field", "move_queue"), tuple(KINDS)),
     "add_step": ORDERS,
     "rename_sleep": SAGAS,
     "make_durable": ("promoted",),

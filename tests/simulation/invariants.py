@@ -124,8 +124,9 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
 
 
 def needs_payload(run: aj.types.Run) -> bool:
-    """Return whether a chain link has refused an input from a distant version."""
-    return "Replay this run with a complete payload" in (run.reason or "")
+    """Return whether a chain link has refused an input from another version."""
+    messages = [run.reason or "", *(error.message for error in run.errors[-1:])]
+    return any("Replay this run with a complete payload" in message for message in messages)
 
 
 def check_dead_letter(ledger: Ledger, request: Request, run: aj.types.Run) -> None:
@@ -134,7 +135,7 @@ def check_dead_letter(ledger: Ledger, request: Request, run: aj.types.Run) -> No
     if request.kind == "resubmitted":
         expect(ledger, len(calls) >= run.failures, "retries", request, "a retry called nothing")
     elif needs_payload(run):
-        expect(ledger, ledger.version > 2, "payload", request, "a chain was stopped by a single upcast")
+        expect(ledger, ledger.version > 1, "payload", request, "a chain was stopped without an upcast")
     elif run.errors and run.errors[-1].name == "StepFailed" and "ConnectionError" in run.errors[-1].message:
         expect(ledger, len(calls) >= ATTEMPTS or run.replay_of, "retries", request, f"its steps had {len(calls)} tries")
     elif request.kind not in DURABLE and not lacks_input(request) and run.reason != "poison":

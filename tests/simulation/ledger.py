@@ -32,6 +32,7 @@ class Request:
     at: float
     turn: int
     delay: float
+    version: int
     calls: list[Call] = field(default_factory=list)
     run_id: str | None = None
     """The run that the dispatch returned, which duplicates share."""

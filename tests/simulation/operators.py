@@ -20,7 +20,6 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.features import FAILED, LATENCY, RETENTION, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect, needs_payload
 from tests.simulation.ledger import Request, Scope
-from tests.simulation.service import original_name
 
 WAITING = ("scheduled", "queued", "retrying")
 UNFINISHED = (*WAITING, "running")
@@ -93,7 +92,7 @@ class Operator:
 
     def _record(self, verb: str, run: aj.types.Run) -> None:
         ledger, owner = self._ledger, self.request_of(run)
-        job = original_name(run.job) + run.meta.get("tick", "")
+        job = run.job + run.meta.get("tick", "")
         is_owed = run.state == "running" or (run.state != "succeeded" and not run.replayed_as)
         is_reachable = run.state != "running" or all(host.is_healthy for host in self._cluster.hosts)
         if verb in ("cancel", "delete", "erase") and is_reachable:
@@ -235,7 +234,7 @@ class Operator:
             return
         runs = [run for run in await self.list_runs(state=STATES[verb]) if self.request_of(run) is request]
         spared = ("catch", "finally") if verb == "cancel" else ()
-        runs = [run for run in runs if original_name(run.job) not in spared and not run.replayed_as]
+        runs = [run for run in runs if run.job not in spared and not run.replayed_as]
         if runs and not await self._apply(verb, runs, command):
             (request.withdrawn.add if verb == "cancel" else request.withdrawn.discard)("batch")
 

@@ -54,7 +54,7 @@ class Service:
             effect=effect,
             request=ledger.requests[item.number],
             cents=item.amount * item.cents_per_unit,
-            job=original_name(ctx.job),
+            job=ctx.job,
             queue=ctx.queue,
             tenant=aj.current_tenant(),
             run_id=ctx.run_id,
@@ -81,10 +81,6 @@ class Service:
         ledger.calls.append(call)
         call.request.calls.append(call)
         return call
-
-
-def original_name(job: str) -> str:
-    return job.rpartition(":")[2]
 
 
 def _take(targets: set[str | int], call: Call) -> bool:

@@ -44,7 +44,7 @@ APIS = (
 )
 TOURS = (
     "; ".join(f"dispatch {kind} {number} 0 1" for number, kind in enumerate(KINDS, 1)),
-    "dispatch plain 1; release rename_jobs rename_field; rollout; export 1; erase 1",
+    "dispatch plain 1; release add_limit use_cents; rollout; export 1; erase 1",
     "stop; dispatch plain 1; reschedule 1; cancel 1; retry 1 0 from_step; cancel 1; replay 1; delete 1",
     "outage 1; dispatch plain 1; bulk reschedule; replay_errors; bulk cancel; bulk retry; explain 1; bulk delete",
     "stop; dispatch batch 1; batch 1 cancel; batch 1 retry",

@@ -17,7 +17,7 @@ from tests.simulation.scenarios import Scenario, generate, parse_scenario
 from tests.simulation.world import simulate
 
 SCENARIOS = {
-    "renamed job": "dispatch plain 1; release rename_jobs add_field; restart 0; resend 1",
+    "new field": "dispatch plain 1; release add_field; restart 0; resend 1",
     "chain across an upcast": "dispatch chain 1 0 80; release use_cents; rollout",
     "refunded order": "outage bug; dispatch saga 1; approve 1; advance 120; recover; bulk retry",
     "replayed key": "outage ordered; dispatch ordered 1; dispatch ordered 2; advance 40; stop; replay 2; replay 1",
@@ -30,20 +30,15 @@ SCENARIOS = {
 
 REGRESSIONS = {
     "deleted dependency": "outage left; dispatch after 1; delete 1 1",
-    "rate after a rename": "dispatch rated 1; release rename_jobs; rollout; dispatch rated 2",
+    "rate beside a new limit": "dispatch rated 1; release add_limit; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
-    "key of a later generation": "dispatch subscription 1; advance 120; release rename_field; rollout; resend 1",
-    "alias of a schedule": "dispatch scheduled 1; release rename_jobs; rollout; release drop_aliases",
-    "alias of a callback": "dispatch batch 3; release rename_jobs; rollout; release drop_aliases",
+    "key of a later generation": "dispatch subscription 1; advance 120; release use_cents; rollout; resend 1",
     "unique link": "enable all_unique; dispatch chain 1; resend 1",
     "backlog in a former queue": "; ".join(
         ["stop", *(f"dispatch limited {number}" for number in range(40)), "release move_queue"]
     ),
     "suspect in a former queue": (
         "dispatch ordered 1 0 80; release move_queue; rollout; crash ordered; advance 81; crash ordered; advance 4"
-    ),
-    "release that was only checked": (
-        "outage link2; dispatch chain 1; release rename_field rename_jobs; rollout; release drop_aliases use_cents"
     ),
     "override missed in a network partition": (
         "enable all_ordered; outage limited; dispatch limited 1; release use_cents; restart 1; advance 15; "

@@ -109,7 +109,7 @@ async def send_bare(payload: Welcome, ctx: JobContext) -> int:
     return 1
 
 
-@job("mail:quiet", retries=3, retry_delay=timedelta(seconds=5), tags=["mail"], aliases=["mail:silent"])
+@job("mail:quiet", retries=3, retry_delay=timedelta(seconds=5), tags=["mail"], routing_keys=["mail:silent"])
 async def send_quietly(payload: Welcome) -> None: ...
 
 

@@ -331,10 +331,10 @@ async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
     async def handler(order: int) -> None: ...
 
     old, other = aj.job("mail:old")(handler), aj.job("mail:other")(handler)
-    renamed = aj.job("mail:new", aliases=["mail:old"])(handler)
+    renamed = aj.job("mail:new")(handler)
     async with aj.Runtime(store=sqlite_url, jobs=[old]).client():
         await old.dispatch(1)
-    async with aj.Runtime(store=sqlite_url, jobs=[renamed, other]).client() as runtime:
+    async with aj.Runtime(store=sqlite_url, jobs=[old, renamed, other]).client() as runtime:
         await renamed.dispatch(1)
         await other.dispatch(1)
         users = Users(runtime)

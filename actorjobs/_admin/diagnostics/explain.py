@@ -481,7 +481,7 @@ def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
         elif not snapshot.dependencies:
             yield "blocked", "It has no dependencies left and is about to be unblocked."
         elif all(dependency.state == RunState.SUCCEEDED for dependency in snapshot.dependencies):
-            yield "blocked", "If it stays blocked, it needs a worker with its job's newest version and encryption keys."
+            yield "blocked", "If it stays blocked, it needs a worker with its encryption keys."
         if run.id in snapshot.failed_dependencies:
             failed_id = snapshot.failed_dependencies[run.id]
             yield "blocked", f"It is blocked by {failed_id}, which has failed and must be retried."

@@ -11,6 +11,7 @@ from actorjobs._codec import encode
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.durable.analysis.types import StepTypes, has_user_value
 from actorjobs._jobs.registry import Registry
+from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.journal import StepKind, StepRecord
 from actorjobs._model.lifecycle import UNFINISHED
 from actorjobs._model.run import Envelope, Run, RunFilter
@@ -21,6 +22,10 @@ PAGE_SIZE: Final = 200
 MAX_EXAMPLES: Final = 3
 MAX_GROUPS: Final = 1000
 MAX_UNCHECKED: Final = 10
+MIXED_VERSIONS: Final = (
+    "mixed versions: the chain link or the job before it has another version now. "
+    "Let the chain finish first, or replay the link with a complete payload once it is dead-lettered"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +78,7 @@ async def check_pending(store: Store, registry: Registry) -> PendingReport:
     groups: dict[tuple[str, int, str], _Group] = {}
     checked = 0
     unchecked: dict[str, list[str]] = {}
+    mixed_links = await store.jobs.find_mixed_links()
 
     @cache
     def get_step_types(job: str) -> StepTypes:
@@ -98,6 +104,8 @@ async def check_pending(store: Store, registry: Registry) -> PendingReport:
             if not get_step_types(run.job).find_codecs(step):
                 name = step.name if step.kind is StepKind.STEP else step.source or ""
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
+        if reason is None and (run.id in mixed_links or await _would_upcast_result(store, registry, run)):
+            reason = MIXED_VERSIONS
         reason = reason or await _find_older_result(store, steps)
         record(run.id, run, reason)
     for source, envelope in await store.jobs.list_future_runs():
@@ -115,6 +123,10 @@ async def _iter_pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepR
         journals = await store.journal.list_for_runs([run.id for run in page]) if page.runs else ()
         for run, steps in zip(page, journals, strict=True):
             yield run, steps
+
+
+async def _would_upcast_result(store: Store, registry: Registry, run: Run) -> bool:
+    return needs_upcast(registry.jobs[run.job], run.version) and await store.jobs.has_merged_result(run.id)
 
 
 async def _find_older_result(store: Store, steps: Sequence[StepRecord]) -> str | None:
@@ -140,15 +152,13 @@ def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepReco
     missing_key = run.missing_key or next((step.missing_key for step in steps if step.missing_key), None)
     if missing_key is not None:
         return str(missing_key_error(missing_key))
-    if run.is_blocked and run.version < registry.jobs[run.job].version:
-        return "older chain: a link that takes a result is not upcast. Let the chain finish first"
     if run.is_blocked:
-        return None  # The payload may be incomplete until the run is unblocked.
+        return _check_key_fields(registry, run)  # The payload may be incomplete until the run is unblocked.
     return _check_payload(registry, run)
 
 
 def _check_job(registry: Registry, run: Run | Envelope) -> str | None:
-    if run.job not in registry.jobs or registry.jobs[run.job].name != run.job:
+    if run.job not in registry.jobs:
         return "unknown job"
     version = registry.jobs[run.job].version
     return f"newer version: this code supports up to version {version}" if run.version > version else None
@@ -162,4 +172,16 @@ def _check_payload(registry: Registry, run: Run | Envelope) -> str | None:
         return str(error)
     except Exception as error:  # A user-defined validator can raise anything and may quote the value.
         return f"payload: validation raised {type(error).__name__}"
+    return _check_key_fields(registry, run)
+
+
+def _check_key_fields(registry: Registry, run: Run | Envelope) -> str | None:
+    job = registry.jobs[run.job]
+    if not needs_upcast(job, run.version):
+        return None
+    names = registry.partitions.key_fields(run.job, run.queue)
+    if unique := run.unique if isinstance(run, Envelope) else run.uniqueness_config:
+        names.update(unique.get("by") or ())
+    if name := find_changed_field(job, encode(run.payload), run.version, names):
+        return f"changed key: the upcast changes {name!r}, which a by= names. Keep the field, or declare a new job"
     return None

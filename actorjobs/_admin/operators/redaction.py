@@ -155,7 +155,7 @@ class RedactorRegistry:
 
     @property
     def _jobs(self) -> set[str]:
-        return {*self._worker_fields, *self._definitions}  # The definitions are also listed under their aliases.
+        return {*self._worker_fields, *self._definitions}
 
     @property
     def visible_jobs(self) -> list[str]:

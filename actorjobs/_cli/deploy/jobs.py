@@ -26,7 +26,7 @@ def list_jobs(app_name: AppOption = None, as_json: JsonOption = False) -> None:
 def _describe(job: Definition) -> dict[str, Any]:
     return {
         "name": job.name,
-        "aliases": job.aliases,
+        "routing_keys": job.routing_keys,
         "queue": job.queue,
         "version": job.version,
         "max_attempts": job.retry.attempts,

@@ -19,7 +19,7 @@ import actorjobs as aj
 from pydantic import BaseModel
 
 NAME = "$job"
-"""Stored with every run. If you rename the job, keep the old name in `aliases`."""
+"""Stored with every run. A new name is a new job."""
 
 
 class Payload(BaseModel):

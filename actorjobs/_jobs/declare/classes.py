@@ -96,7 +96,7 @@ class Job(Generic[P, R, C]):
     the run. Do not define `__init__`.
 
     A subclass without a `name` is abstract. Use an abstract class to share options, all
-    of which are inherited except `aliases` and `title`. An invalid subclass raises
+    of which are inherited except `routing_keys` and `title`. An invalid subclass raises
     `InvalidOption` when it is defined.
 
     Attributes:
@@ -132,7 +132,7 @@ class Job(Generic[P, R, C]):
     tags: ClassVar[Sequence[str]] = ()
     unique: ClassVar[Unique | Literal[False] | None] = None
     trace: ClassVar[Relation | None] = None
-    aliases: ClassVar[Sequence[str]] = ()
+    routing_keys: ClassVar[Sequence[str]] = ()
     title: ClassVar[str | None] = None
     display_fields: ClassVar[Sequence[str]] = ()
     encrypt: ClassVar[bool] = True
@@ -580,8 +580,8 @@ def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     """Collect the options of a class and its bases."""
     # `retries` and `retry_delay` replace an inherited `retry`, and `retry` replaces both if they are inherited.
     options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
-    # Aliases and the title identify a single job, so subclasses do not inherit them.
-    options |= {"aliases": cls.__dict__.get("aliases", ()), "title": cls.__dict__.get("title")}
+    # Routing keys and the title identify a single job, so subclasses do not inherit them.
+    options |= {"routing_keys": cls.__dict__.get("routing_keys", ()), "title": cls.__dict__.get("title")}
     for owner in cls.__mro__[: cls.__mro__.index(Job)]:
         retry_options = {name for name in ("retry", "retries", "retry_delay") if owner.__dict__.get(name) is not None}
         if retry_options == {"retry"}:

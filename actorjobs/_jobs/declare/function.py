@@ -217,7 +217,7 @@ def job(name: str, *, chunk: Chunk | None = None, **options: Unpack[JobOptions])
     Args:
         name: The job name, by convention `category:action`. It has up to 128 characters
             from `a-z`, `0-9`, and `._:-`, and starts with a letter or a digit. Runs are
-            stored under this name, so use `aliases` if you change it.
+            stored under this name, so a new name is a new job.
         chunk: Settings for performing many runs per call. The handler then takes a list
             of models and an optional `JobContext`. See `Chunk`.
         **options: Any of the `JobOptions`, such as `queue`, `retry`, `timeout`,

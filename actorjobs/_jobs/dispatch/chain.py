@@ -99,10 +99,7 @@ class Chain(Generic[R_co]):
 
 
 def _derive_key(head: Envelope, position: int) -> str:
-    """Return a later link's key, which makes the whole chain idempotent.
-
-    It cannot include the first job's name, because a deploy may rename the job.
-    """
+    """Return a later link's key, which makes the whole chain idempotent."""
     return f"{head.idempotency_key}/{position}"[-255:]
 
 

@@ -196,10 +196,17 @@ def _to_dependency(value: object) -> After:
     return value if isinstance(value, After) else After(id=run_id)
 
 
-def _check_aliases(value: object, name: str) -> tuple[str, ...]:
+def _check_routing_keys(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple):
-        raise InvalidOption(f"{name} must be a list of job names, as in aliases=['mail:greet'].")
-    return tuple(check_job_name(alias) for alias in cast("Iterable[object]", value))
+        raise InvalidOption(f"{name} must be a list, as in routing_keys=['order.created'], got {describe(value)}.")
+    keys: list[str] = []
+    for key in cast("Iterable[object]", value):
+        if not isinstance(key, str) or not key:
+            raise InvalidOption(f"Expected each item of {name} to be a non-empty string, got {describe(key)}.")
+        if {"*", "#"}.intersection(key.split(".")):
+            raise InvalidOption(f"Expected exact names in {name}, got the pattern {key!r}. List each routing key.")
+        keys.append(key)
+    return tuple(keys)
 
 
 def _check_flag(value: object, name: str) -> bool:
@@ -302,8 +309,8 @@ class JobOptions(_SharedOptions, total=False):
     This is shorthand for `Retry(backoff=Fixed(retry_delay))` and cannot be combined
     with `retry`.
     """
-    aliases: Annotated[Sequence[str], _check_aliases]
-    """The job's former names. Runs stored under these names are still performed."""
+    routing_keys: Annotated[Sequence[str], _check_routing_keys]
+    """The exact routing keys, `type` properties, or Celery task names that the job subscribes to."""
     title: Annotated[str | None, partial(check_text, max_length=100)]
     """A human-readable noun for one run, up to 100 characters.
 

@@ -148,7 +148,7 @@ class Unique:
 
 
 def digest_default(value: Any) -> str:
-    """Hash a JSON value, because job histories are stored unencrypted and a default may be secret."""
+    """Hash a JSON value, because it is stored unencrypted and a default may be secret."""
     return sha256(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)).hexdigest()[:16]
 
 
@@ -185,7 +185,7 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
         constructor_args: The constructor arguments as JSON values.
 
     Returns:
-        40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
+        40 characters followed by `p` (with `period`), `q` (`while_="queued"`), or
         `w` (`while_="active"`). With `period`, the store appends the number of the
         current window, based on the database's clock.
 
@@ -203,7 +203,9 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
         kind = "q"
     else:
         kind = "w"
-    return sha256(content).hexdigest()[:HASH_LENGTH] + kind
+    # Equal payloads of two versions may mean different work. Only the fields in `by` keep their meaning.
+    prefix = f"v{version:08x}" if rule.by is None and version > 1 else ""
+    return prefix + sha256(content).hexdigest()[len(prefix) : HASH_LENGTH] + kind
 
 
 def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> Any:

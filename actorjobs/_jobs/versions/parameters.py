@@ -13,7 +13,7 @@ from actorjobs.errors import WorkerIncompatible
 
 
 def merge_defaults(recorded: Mapping[str, str], job: Definition) -> dict[str, str]:
-    """Add the job's optional parameters to `JobHistory.defaults`."""
+    """Add the digest of each default by "version:name". It is empty if releases disagree."""
     defaults = dict(recorded)
     for schema in (job.payload, job.constructor):
         for name, digest in schema.optional_parameters.items() if isinstance(schema, ParametersPayload) else ():

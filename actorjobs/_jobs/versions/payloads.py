@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Collection
+from typing import Any, cast
 
 import orjson
 
@@ -61,13 +62,38 @@ def has_same_arguments(job: Definition | None, run: Run | Envelope, envelope: En
     """Return whether the envelope repeats the run, or `None` if this code cannot tell."""
     if job is None:
         return None
-    if is_partial(envelope):
-        if run.version != envelope.version:
-            return None
-        bound = envelope.payload or {}
-        has_fields = not bound or bound.items() <= (run.payload or {}).items()
-        return has_fields and run.constructor_args == envelope.constructor_args
     try:
-        return normalize_arguments(job, run) == normalize_arguments(job, envelope)
+        if not is_partial(envelope):
+            return normalize_arguments(job, run) == normalize_arguments(job, envelope)
+        stored = run.payload
+        if envelope.payload and run.version != envelope.version:
+            if envelope.version != job.version:
+                return None
+            stored = convert_payload(job, stored, run.version)
     except PayloadInvalid:
         return None
+    if envelope.payload and not (stored and envelope.payload.items() <= stored.items()):
+        return False
+    return run.constructor_args == envelope.constructor_args
+
+
+def needs_upcast(job: Definition, version: int) -> bool:
+    return job.upcast is not None and RAW_VERSION < version < job.version
+
+
+def find_changed_field(job: Definition, payload: str, version: int, names: Collection[str]) -> str | None:
+    """Return the first of these fields that the upcast changes in a stored payload."""
+    if job.upcast is None or not names:
+        return None
+    try:
+        stored = decode(payload)
+        upcast = decode(encode(job.upcast(decode(payload), version)))
+    except Exception:  # User code can raise anything, and decoding the payload reports it.
+        return None
+    return min((name for name in names if _read_field(stored, name) != _read_field(upcast, name)), default=None)
+
+
+def _read_field(value: Any, path: str) -> Any:
+    for name in path.split("."):
+        value = cast("dict[str, Any]", value).get(name) if isinstance(value, dict) else None
+    return value

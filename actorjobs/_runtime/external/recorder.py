@@ -125,16 +125,26 @@ class JobRecorder:
             )
         return accepted
 
+    def _resolve_job(self, queue: str, message: JobMessage) -> str:
+        registry = self._registry
+        job = message.resolve_job(partial(registry.find_recipient, queue))
+        if job in registry.subscribers and job not in registry.jobs and not message.is_from_producer:
+            raise InvalidOption(
+                f"Expected the name of a job, got {job!r}, which is in the routing_keys of a job on queue "
+                f"{min(registry.subscribers[job])!r}. Send it to that queue, as the routing key or the type property."
+            )
+        return check_job_name(job)
+
     async def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
         message.check_headers()
-        job = check_job_name(message.resolve_job(self._registry.jobs))
+        job = self._resolve_job(queue, message)
         # A run of an unknown job waits for a worker that has the job, as during a deploy.
         definition = self._registry.jobs.get(job)
         template = {"job": job} if definition is None else definition.template
         fields: dict[str, Any] = {"traceparent": new_traceparent(), **inherited_fields(), **template}
         message_fields = _read_fields(message)
         fields |= message_fields
-        _check_allowed(queue, self._queues[queue], {job, fields["job"]}, fields.get("tenant"))
+        _check_allowed(queue, self._queues[queue], job, fields.get("tenant"))
         producer_options = message.read_options()
         fields |= producer_options or {}
         relation = fields.pop("trace", None if definition is None else definition.declared.get("trace"))
@@ -223,12 +233,10 @@ def _to_key(message_id: str) -> str:
     )
 
 
-def _check_allowed(name: str, queue: Queue, job_names: set[str], tenant_name: str | None) -> None:
+def _check_allowed(name: str, queue: Queue, job: str, tenant_name: str | None) -> None:
     """Raise `PolicyDenied` unless the queue accepts the job and the tenant."""
-    if queue.external_jobs is not None and job_names.isdisjoint(queue.external_jobs):
-        raise PolicyDenied(
-            f"Queue {name!r} does not accept job {min(job_names)!r} from publishers. Add the job to external_jobs."
-        )
+    if queue.external_jobs is not None and job not in queue.external_jobs:
+        raise PolicyDenied(f"Queue {name!r} does not accept job {job!r} from publishers. Add the job to external_jobs.")
     if queue.external_tenants is not None and tenant_name not in queue.external_tenants:
         subject = "jobs without a tenant" if tenant_name is None else "this tenant"
         raise PolicyDenied(f"Queue {name!r} does not accept {subject} from publishers. See external_tenants.")

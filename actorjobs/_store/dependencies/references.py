@@ -21,6 +21,7 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.versions.keys import fetch_holders
+from actorjobs._store.versions.results import find_source_versions
 from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStateConflict
 
 Errors: TypeAlias = dict[int, ActorJobsError | None]
@@ -235,11 +236,13 @@ def record_dependencies(
         for after in envelope.after
     }
     if input_fields:
+        versions = find_source_versions(connection, accepted)
         rows = [
             {
                 "depends_on_id": depends_on_id,
                 "dependent_id": run_id,
                 "input_fields": fields,
+                "source_version": versions.get(run_id) if fields else None,
             }
             for (depends_on_id, run_id), fields in input_fields.items()
         ]

@@ -169,7 +169,7 @@ class CascadeReason(str):
 def _was_canceled_with(dependent: Row, dependency: Row) -> bool:
     """Distinguish a cascaded cancellation from one that an operator requested separately.
 
-    Only an operator's sets `cancel_forced_at`. Version 0.1.0 does not set it, so also check
+    Only an operator's sets `cancel_forced_at`. Older rows may lack it, so also check
     that the dependency could have been the cause.
     """
     if dependent["cancel_forced_at"] or dependency["id"] not in (dependent["reason"] or ""):

@@ -51,12 +51,15 @@ class Attempts:
         *,
         claimer: Claimer,
         hooks: Sequence[SettleHook],
+        result_hook: SettleHook,
         resolve_conflict: ConflictResolver,
     ) -> None:
         self._context = context
         self._user_transactions = user_transactions
         self._claimer = claimer
-        self._hooks = hooks
+        self._hooks = [*hooks, result_hook]
+        self._result_hook = result_hook
+        """The only hook that also applies in a caller's transaction."""
         self._resolve_conflict = resolve_conflict
 
     async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimResult]:
@@ -219,9 +222,14 @@ class Attempts:
         Returns:
             The new state of each run, or `None` if its fencing token is stale.
         """
-        return await self._user_transactions.run(
-            tx, lambda connection: self._context.dialect.settle(connection, settlements)
-        )
+
+        def work(connection: Connection) -> Sequence[RunState | None]:
+            states = self._context.dialect.settle(connection, settlements)
+            if selected := self._result_hook.select(settlements):
+                self._result_hook.apply(connection, selected)
+            return states
+
+        return await self._user_transactions.run(tx, work)
 
     async def save_progress_updates(self, updates: Sequence[ProgressUpdate]) -> Sequence[bool | RowLocked]:
         """Save the progress and checkpoints of several runs.

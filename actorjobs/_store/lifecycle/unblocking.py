@@ -55,6 +55,7 @@ from actorjobs._store.schema.columns import among, read_id
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import Row, row_to_summary
+from actorjobs._store.versions.results import is_other_version
 from actorjobs.errors import ActorJobsError
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
@@ -331,7 +332,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
         if outcome is None:
             blocked.add(run_id)
         else:
-            # `restore_dependents` needs the dependency's ID in the reason. Version 0.1.0 needs this wording.
+            # `restore_dependents` needs the dependency's ID in the reason.
             reasons[run_id] = f"it waited for {depends_on_id}, which {outcome}"
     return {run_id: reasons.get(run_id) for run_id in run_ids if run_id in reasons or run_id not in blocked}
 
@@ -418,7 +419,7 @@ class _Inputs(NamedTuple):
     payloads: dict[str, str | None]
     """The new payloads in stored form, or `None` if the payload or the result is corrupt."""
     deferred: set[str]
-    """The runs that need an encryption key or a version that this process lacks."""
+    """The runs that need an encryption key that this process lacks."""
     rejected: dict[str, str]
     """The reasons why runs cannot take their input."""
 
@@ -428,7 +429,9 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     query = (
         select(
             dependencies,
-            *runs.c["job", "payload", "version"],
+            *runs.c["job", "payload"],
+            upstream_runs.c.version.label("upstream_version"),
+            upstream_runs.c.result_version,
             upstream_runs.c.result,
         )
         .join(runs, runs.c.id == dependencies.c.dependent_id)
@@ -446,10 +449,11 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
         if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
             inputs.deferred.add(run_id)
         elif row["input_fields"] is not None:
-            definition = context.jobs.definitions.get(row["job"])
-            if definition is not None and definition.upcast is not None and row["version"] < definition.version:
+            returned = row["result_version"] or row["upstream_version"]
+            if row["result"] is not None and is_other_version(row, returned):
                 inputs.rejected[run_id] = (
-                    "its job has a new version, and a link is not upcast. Replay this run with a complete payload"
+                    f"it cannot safely take the result of run {row['depends_on_id']}, because the chain was not "
+                    f"dispatched for version {returned} of that job. Replay this run with a complete payload"
                 )
                 continue
             try:
@@ -457,6 +461,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             except (TypeError, ValueError):
                 inputs.payloads[run_id] = None
                 continue
+            definition = context.jobs.definitions.get(row["job"])
             limit = MAX_SIZE if definition is None else definition.max_size
             if (size := len(payload.encode())) > limit:
                 inputs.rejected[run_id] = (

@@ -71,7 +71,7 @@ PRESERVED_COLUMNS = (
 The attempt number also keeps counting, because it is the fencing token against an old
 attempt that may still be running.
 """
-SUPERSEDED = "superseded by a newer run with the same unique key"  # Version 0.1.0 needs this wording.
+SUPERSEDED = "superseded by a newer run with the same unique key"
 _WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 

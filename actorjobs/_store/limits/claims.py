@@ -28,7 +28,7 @@ from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, Missi
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
 from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.limits.statements import PartitionSql, SolePartition
-from actorjobs._store.limits.upcast_keys import compute_partition_key
+from actorjobs._store.limits.stored_runs import compute_partition_key
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
 

@@ -14,7 +14,7 @@ from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL
-from actorjobs._store.limits.upcast_keys import compute_partition_key
+from actorjobs._store.limits.stored_runs import compute_partition_key
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs

@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0005"
+HEAD = "0006"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -530,13 +530,11 @@ jobs = Table(
     Column("namespace", ShortText(64), primary_key=True),
     Column("name", ShortText(128), primary_key=True),
     Column("script", LongText, nullable=False),
-    Column("original_name", ShortText(128)),
     Column("history", LongText),
 )
 """The import path of each job's handler, according to the worker that started last.
 
-The rows for all names of a job have the same `history`, which is a `JobHistory`.
-`original_name` is set only if the job has more than one name.
+`history` has the defaults of the optional parameters that any release has had.
 """
 
 queues = Table(

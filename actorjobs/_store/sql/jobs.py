@@ -1,59 +1,48 @@
-"""Load and save what the store records per job: its import path and its history."""
+"""Load and save what the store records per job: its import path and its parameters' defaults."""
 
 from __future__ import annotations
 
 import math
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
-from functools import lru_cache
 
 import orjson
-from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import Connection, bindparam, select, text, update
+from sqlalchemy import Connection, select, update
 
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.history import JobHistory
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import jobs
 from actorjobs._store.sql.dialect import Dialect
 
 CACHE_SECONDS = 10.0
 
-_HISTORIES = select(jobs.c.name, jobs.c.history).where(jobs.c.namespace == bindparam("namespace"))
-# Claims send this statement, and their transactions accept only text.
-_ALL_HISTORIES = text("SELECT name, history FROM actorjobs_jobs WHERE namespace = :namespace")
 
-
-class JobHistories:
-    """The jobs of this process, and their histories and import paths as last read from the store."""
+class JobRecords:
+    """The jobs of this process, and what other processes have recorded about theirs."""
 
     def __init__(self, namespace: str, dialect: Dialect, definitions: Mapping[str, Definition]) -> None:
         self.definitions = definitions
         self._namespace = namespace
         self._dialect = dialect
-        self._loaded: dict[str, JobHistory] = {}
         self._scripts: Mapping[str, str] = {}
         self._scripts_loaded_at = -math.inf
 
-    def get(self, job: str) -> JobHistory:
-        return self._loaded.get(job) or JobHistory()
+    def load_defaults(self, connection: Connection, names: Collection[str]) -> dict[str, dict[str, str]]:
+        """Return what `merge_defaults` has collected from all releases of each job."""
+        query = select(jobs.c.name, jobs.c.history).where(
+            jobs.c.namespace == self._namespace, among(jobs.c.name, names)
+        )
+        stored = {row.name: row.history for row in connection.execute(query)}
+        return {name: _parse_defaults(stored.get(name)) for name in names}
 
-    def load(self, connection: Connection, names: Collection[str] | None = None) -> dict[str, JobHistory]:
-        """Read the histories of these jobs, or of all jobs."""
-        query = _ALL_HISTORIES if names is None else _HISTORIES.where(jobs.c.name.in_(names))
-        rows = connection.execute(query, {"namespace": self._namespace})
-        histories = {name: _parse(history) or JobHistory() for name, history in rows}
-        self._loaded |= histories
-        return histories
-
-    def save(self, connection: Connection, histories: Mapping[str, JobHistory]) -> None:
-        """Write histories, in name order to avoid deadlocks with other processes."""
-        for name, history in sorted(histories.items()):
+    def save_defaults(self, connection: Connection, changes: Mapping[str, Mapping[str, str]]) -> None:
+        """Write defaults, in name order to avoid deadlocks with other processes."""
+        for name, defaults in sorted(changes.items()):
             script = self.definitions[name].script
             row = {"namespace": self._namespace, "name": name, "script": script or ""}
             connection.execute(self._dialect.insert_or_ignore(jobs), [row])
             statement = update(jobs).where(jobs.c.namespace == self._namespace, jobs.c.name == name)
-            connection.execute(statement.values(history=orjson.dumps(history).decode()))
+            connection.execute(statement.values(history=orjson.dumps({"defaults": defaults}).decode()))
 
     def script(self, connection: Connection, job: str) -> str | None:
         """Return the import path of a handler, as this process or else the latest worker defines it."""
@@ -83,8 +72,8 @@ class JobHistories:
         return {row.name: row.script for row in connection.execute(query)}
 
 
-@lru_cache(4096)
-def _parse(text: str | None) -> JobHistory | None:
-    with suppress(ValidationError):  # The next worker to start replaces a corrupt history.
-        return TypeAdapter(JobHistory).validate_json(text) if text else None
-    return None
+def _parse_defaults(history: str | None) -> dict[str, str]:
+    try:
+        return dict(orjson.loads(history or "")["defaults"])
+    except (KeyError, TypeError, ValueError):  # The next worker to start replaces a corrupt history.
+        return {}

@@ -84,12 +84,12 @@ def _compute_stored_keys(
     return keys
 
 
-def incomparable_error(envelope: Envelope, run_id: str, version: int, remedy: str = "") -> RunStateConflict:
+def incomparable_error(envelope: Envelope, run_id: str, version: int) -> RunStateConflict:
     """Return the error for a dispatch that may duplicate a run of another version."""
     return WorkerIncompatible(
         f"This dispatch of {envelope.job} has version {envelope.version}, and may duplicate run {run_id}, whose "
         f"version {version} this process cannot read. "
-        f"Dispatch from a process that has the newest version of the job{remedy}."
+        "Dispatch from a process that has the newest version of the job."
     )
 
 

@@ -1,21 +1,30 @@
-"""Record the names and versions of a process's jobs at startup, and look up those of others."""
+"""Record the optional parameters of a process's jobs, and look up the work of other releases."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, func, select
 
 from actorjobs._codec import decode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.history import find_changes
-from actorjobs._jobs.versions.parameters import StoredArguments
-from actorjobs._model.run import RAW_VERSION, Envelope
+from actorjobs._jobs.versions.parameters import StoredArguments, merge_defaults
+from actorjobs._jobs.versions.payloads import needs_upcast
+from actorjobs._model.run import RAW_VERSION, Envelope, RunState
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import CALLBACK_COLUMNS, IS_UNFINISHED_BATCH, batches, runs, schedules
+from actorjobs._store.schema.tables import (
+    CALLBACK_COLUMNS,
+    IS_UNFINISHED_BATCH,
+    batches,
+    dependencies,
+    runs,
+    schedules,
+    steps,
+)
 from actorjobs._store.sql.rows import parse_envelope
+from actorjobs._store.versions.results import is_other_version
 from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
 
@@ -29,17 +38,62 @@ class JobStore(Repository):
         if version in (job.version, RAW_VERSION):
             arguments = StoredArguments(job, version, payload, constructor_args)
             if arguments.unknown:
-                await self.transactions.read(lambda connection: self._context.jobs.load(connection, [job.name]))
-                return arguments.fit(self._context.jobs.get(job.name).defaults)
+                jobs = self._context.jobs
+                defaults = await self.transactions.read(lambda connection: jobs.load_defaults(connection, [job.name]))
+                return arguments.fit(defaults[job.name])
         return payload, constructor_args
 
     @reads
     def find_older_result(self, connection: Connection, run_ids: Collection[str]) -> str | None:
         """Return the job of any of these runs whose result is from an older version."""
         jobs = self._context.jobs.definitions
-        query = select(runs.c.job, runs.c.version).distinct()
+        query = select(runs.c.job, func.coalesce(runs.c.result_version, runs.c.version)).distinct()
         rows = connection.execute(query.where(among(runs.c.id, run_ids), runs.c.result.is_not(None)))
         return min((job for job, version in rows if job in jobs and version < jobs[job].version), default=None)
+
+    @reads
+    def has_merged_result(self, connection: Connection, run_id: str) -> bool:
+        """Return `True` if a run's payload includes a chain's result, also through a replay.
+
+        A run that has recorded steps or continued as new has already accepted the result.
+        """
+        has_steps = select(steps.c.run_id).where(steps.c.run_id == runs.c.id).exists()
+        query = select(*runs.c["id", "payload", "version", "replay_of", "input_from"]).where(
+            runs.c.generation == 1, ~has_steps
+        )
+        run = self._context.fetch_by_id(connection, query, [run_id]).get(run_id)
+        while run and run["replay_of"] and not run["input_from"]:
+            original = self._context.fetch_by_id(connection, query, [run["replay_of"]]).get(run["replay_of"])
+            if original and (original["version"], original["payload"]) != (run["version"], run["payload"]):
+                return False
+            run = original
+        return bool(run and run["input_from"])
+
+    @reads
+    def find_mixed_links(self, connection: Connection) -> set[str]:
+        """Return the IDs of the blocked chain links that would mix two versions under this code."""
+        jobs = self._context.jobs.definitions
+        upstream = runs.alias("upstream")
+        query = (
+            select(
+                *runs.c["id", "job", "version"],
+                dependencies.c.source_version,
+                *(upstream.c[name].label(f"upstream_{name}") for name in ("job", "version", "state")),
+                upstream.c.result_version,
+            )
+            .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
+            .join(upstream, upstream.c.id == dependencies.c.depends_on_id)
+            .where(runs.c.namespace == self._context.namespace, dependencies.c.input_fields.is_not(None))
+        )
+        mixed: set[str] = set()
+        for link in self._context.fetch_all(connection, query):
+            returned = link["result_version"] or link["upstream_version"]
+            if link["upstream_state"] != RunState.SUCCEEDED and link["upstream_job"] in jobs:
+                returned = jobs[link["upstream_job"]].version
+            job = jobs.get(link["job"])
+            if is_other_version(link, returned) or (job and needs_upcast(job, link["version"])):
+                mixed.add(link["id"])
+        return mixed
 
     @reads
     def list_future_runs(self, connection: Connection) -> list[tuple[str, Envelope]]:
@@ -62,8 +116,7 @@ class JobStore(Repository):
 
     async def register(self, *, worker: bool) -> None:
         """Save this process's optional parameters. Only a worker must succeed."""
-        jobs = self._context.jobs
-        if find_changes(await self.transactions.read(jobs.load), jobs.definitions):
+        if self._context.jobs.definitions and await self.transactions.read(self._find_changes):
             try:
                 await self._save()
             except StoreUnavailable:
@@ -72,5 +125,10 @@ class JobStore(Repository):
 
     @writes
     def _save(self, connection: Connection) -> None:
+        self._context.jobs.save_defaults(connection, self._find_changes(connection))
+
+    def _find_changes(self, connection: Connection) -> dict[str, Mapping[str, str]]:
         jobs = self._context.jobs
-        jobs.save(connection, find_changes(jobs.load(connection), jobs.definitions))
+        stored = jobs.load_defaults(connection, list(jobs.definitions))
+        merged = {name: merge_defaults(stored[name], job) for name, job in jobs.definitions.items()}
+        return {name: defaults for name, defaults in merged.items() if defaults != stored[name]}

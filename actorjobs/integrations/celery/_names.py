@@ -11,7 +11,7 @@ _INVALID_CHARACTERS = re.compile(r"[^a-z0-9._:-]+")
 
 
 def job_name(task: str) -> str:
-    """Return the name or alias that a job needs to receive a Celery task's messages.
+    """Return the name of the job that receives a Celery task without `routing_keys`.
 
     Args:
         task: The name of the Celery task, such as `shop.tasks.SendMail`.

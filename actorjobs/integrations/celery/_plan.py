@@ -106,11 +106,11 @@ class MessageRuns:
         is named `request`. An invalid errback must not keep the task from running.
         """
         try:
-            definition = get_definitions(self._runtime).get(job_name(signature["task"]))
-            names = definition.payload.fields if definition is not None else None
+            definition = self._definition(read_signature(signature, call, first=call.id))
+            names = definition.payload.fields
             first = call.request if names and names[0] == "request" else call.id
             errback_call = read_signature(signature, call, first=first)
-            errback = self._envelope(self._definition(errback_call), errback_call)
+            errback = self._envelope(definition, errback_call)
             # The batch already starts the errback only once.
             return errback.model_copy(update={"idempotency_key": None})
         except Exception as error:
@@ -125,15 +125,24 @@ class MessageRuns:
 
     def _definition(self, call: Call) -> Definition:
         name = job_name(call.task)
-        definition = get_definitions(self._runtime).get(name)
-        if definition is None and call.task.startswith("celery."):
+        definitions = get_definitions(self._runtime).values()
+        jobs = [job for job in definitions if job.name == name or call.task in job.routing_keys]
+        if not jobs and call.task.startswith("celery."):
             raise UnknownJob(
                 f"{call.task} is a built-in task that only Celery's workers can run. Call the underlying task "
                 "once per item, or dispatch a batch of runs."
             )
-        if definition is None:
-            raise UnknownJob(f"No job is registered for Celery task {call.task!r}. Add the alias {name!r} to a job.")
-        return definition
+        if not jobs:
+            raise UnknownJob(f"No job is registered for Celery task {call.task!r}. Add it to a job's routing_keys.")
+        if len(jobs) == 1:
+            return jobs[0]
+        on_queue = [job for job in jobs if job.queue == queue_name(call.queue or "")]
+        if len(on_queue) != 1:
+            raise UnknownJob(
+                f"Expected one job for Celery task {call.task!r}, got {sorted(job.name for job in jobs)}. "
+                "Remove the task from the routing_keys of the others."
+            )
+        return on_queue[0]
 
     def _envelope(self, definition: Definition, call: Call, previous: Envelope | None = None) -> Envelope:
         self._count += 1

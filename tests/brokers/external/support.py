@@ -20,7 +20,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 SECRET = "s3cr3t-w0rd"
 
 
-@aj.job("external:echo", queue="work", aliases=["external:old-echo"], priority=2, retry=aj.Retry(1))
+@aj.job("external:echo", queue="work", routing_keys=["external:old-echo"], priority=2, retry=aj.Retry(1))
 async def echo(text: str) -> str:
     if text == "fail":
         raise RuntimeError("failed on request")

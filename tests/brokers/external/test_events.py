@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from typing import Any
 from uuid import uuid4
 
@@ -13,12 +14,12 @@ from pydantic import RootModel
 import actorjobs as aj
 from tests.brokers.external.support import Broker, echo, get_headers, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of
-from tests.support.waiting import until
+from tests.support.waiting import becomes, until
 
 BODY = b'{"text": "a"}'
 
 
-@aj.job("order.created", queue="work", aliases=["order.placed"])
+@aj.job("order.created", queue="work", routing_keys=["order.placed"])
 async def created(text: str) -> None: ...
 
 
@@ -72,6 +73,36 @@ async def test_versioned_empty_list_can_precede_its_job(broker: Broker) -> None:
         await wait_until_recorded(worker, 1)
     async with broker.runtime(ping) as worker:
         assert [run.result for run in await wait_until_finished(worker, 0)] == ["pong"]
+
+
+@pytest.mark.parametrize("one_runtime", [True, False])
+async def test_two_subscribers_both_receive_an_event(broker: Broker, one_runtime: bool) -> None:
+    async def handle(text: str) -> None: ...
+
+    confirm = aj.job("orders:confirm", queue="work", routing_keys=["OrderCreated"])(handle)
+    reserve = aj.job("stock:reserve", queue="other", routing_keys=["OrderCreated"])(handle)
+    async with AsyncExitStack() as stack:
+        for jobs in [[confirm, reserve]] if one_runtime else [[confirm], [reserve]]:
+            worker = await stack.enter_async_context(broker.runtime(jobs=jobs, queues={}))
+        await broker.channel.exchange_declare(broker.namespace, exchange_type="topic", auto_delete=True)
+        await broker.channel.queue_bind(broker.work.removesuffix("work") + "other", broker.namespace, "#")
+        await broker.emit("OrderCreated", BODY, message_id="event-1")
+
+        async def have_succeeded() -> bool:
+            return {run.job for run in await worker.runs.list(state="succeeded")} == {confirm.name, reserve.name}
+
+        await becomes(have_succeeded)
+
+
+async def test_run_is_never_stored_under_a_routing_key(broker: Broker) -> None:
+    @aj.job("stock:reserve", queue="other", routing_keys=["order.paid"])
+    async def reserve(text: str) -> None: ...
+
+    async with broker.runtime(created, reserve):
+        await broker.publish("order.paid", BODY)
+        assert "routing_keys of a job on queue 'other'" in await broker.take_reason()
+        await broker.publish(None, BODY, headers={"actorjobs-job": "order.placed"})
+        assert "Expected the name of a job" in await broker.take_reason()
 
 
 async def test_job_name_precedence(broker: Broker) -> None:

@@ -186,7 +186,7 @@ async def test_message_without_an_id_is_acknowledged_when_it_is_recorded(
         broker.latch.is_open.set()
 
 
-async def test_job_aliases_and_field_aliases_are_resolved(broker: Broker) -> None:
+async def test_routing_keys_and_field_aliases_are_resolved(broker: Broker) -> None:
     async with broker.runtime() as worker:
         await broker.publish("external:old-echo", {"text": "a"})
         await broker.publish("external:login", {"userName": "ada", "password": SECRET})
@@ -374,12 +374,12 @@ async def test_urgent_message_overtakes_the_backlog(broker: Broker, monkeypatch:
 
 
 async def test_possible_duplicate_of_a_newer_run_is_retried(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
-    old, new = (Release(change, queue=lambda _: "work", unique=lambda _: aj.Unique()) for change in ("", "value"))
+    old, new = (Release(change, queue=lambda _: "work") for change in ("", "value"))
     async with broker.runtime(new.job).client() as client:
-        await new.dispatch(client)
-    await broker.publish("apply", {"account": 8, "event": 2}, headers={"actorjobs-version": 1})
+        await new.dispatch(client, idempotency_key="once")
+    await broker.publish("apply", {"account": 7, "event": 1}, message_id="once", headers={"actorjobs-version": 1})
     async with broker.runtime(old.job) as worker:
-        await until(lambda: "may duplicate" in caplog.text)
+        await until(lambda: "newer version" in caplog.text)
         await broker.publish(ECHO, {"text": "behind"})
         await wait_until_recorded(worker, 1)
     assert await broker.depth(broker.rejected) == 0

@@ -162,13 +162,6 @@ async def test_message_waits_if_its_queue_would_discard_it(broker: Broker) -> No
     assert (await broker.take(broker.work)).body == BODY
 
 
-async def test_message_from_an_outdated_producer_is_rejected(broker: Broker) -> None:
-    """Its delay and its idempotency key would otherwise be ignored."""
-    async with broker.runtime():
-        await broker.publish(ECHO, BODY, headers={"actorjobs-options": "{}", "run-id": "1", "delay": "60"})
-        assert "Upgrade the producer" in await broker.take_reason()
-
-
 async def test_notification_from_another_release_is_not_rejected(broker: Broker) -> None:
     await broker.publish("actorjobs.notification", b"1", headers={"job": ECHO, "run-id": "1", "attempt": 1})
     await broker.publish(ECHO, {"text": "next"})

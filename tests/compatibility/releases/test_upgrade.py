@@ -1,4 +1,4 @@
-"""Upgrade from the real previous release under load, with old and new workers side by side."""
+"""Finish the runs that the real previous release has left on a database server."""
 
 from __future__ import annotations
 
@@ -85,20 +85,21 @@ async def deployment(any_server: str, tmp_path: Path) -> AsyncGenerator[Deployme
         yield Deployment(url, engine, tmp_path, stack)
 
 
-async def test_upgrade_and_rollback_lose_and_repeat_nothing(deployment: Deployment) -> None:
+async def test_upgrade_loses_and_repeats_nothing(deployment: Deployment) -> None:
     await deployment.query("CREATE TABLE calls (id serial, name text, version text)")
     await deployment.upgrade_schema(OLD)
     old_worker = await deployment.start(OLD, *WORKER)
     old_producer = await deployment.start(OLD, APP)
     await deployment.wait_for_calls(producer=OLD, worker=OLD)
-    await deployment.upgrade_schema(NEW)
-    await deployment.wait_for_calls(producer=OLD, worker=OLD)
+    await stop(old_worker)
+    await becomes(lambda: deployment.query("SELECT 1 FROM actorjobs_runs WHERE state = 'queued' LIMIT 1 OFFSET 20"))
+    await stop(old_producer)
 
-    new_worker = await deployment.start(NEW, *WORKER)
+    await deployment.upgrade_schema(NEW)
+    assert await (await deployment.start(OLD, *WORKER)).wait() != 0
+    await deployment.start(NEW, *WORKER)
     new_producer = await deployment.start(NEW, APP)
-    await deployment.wait_for_calls(producer=OLD, worker=NEW)
-    await deployment.wait_for_calls(producer=NEW, worker=OLD)
-    await stop(old_producer, old_worker)
+    await deployment.wait_for_calls(producer=NEW, worker=NEW)
 
     async with aj.Runtime(store=deployment.url, jobs=[upgrade_app.workflow]).client() as client:
         [suspended] = await client.runs.list(tag="suspended")
@@ -106,9 +107,6 @@ async def test_upgrade_and_rollback_lose_and_repeat_nothing(deployment: Deployme
         await client.runs.wait(suspended.id, TIMEOUT_SECONDS)
         await client.runs.reschedule_many(tag="unique", state="scheduled")
 
-    await deployment.start(OLD, *WORKER)  # Roll back, and leave the schema as it is.
-    await stop(new_worker)
-    await deployment.wait_for_calls(producer=NEW, worker=OLD)
     await stop(new_producer)
     await becomes(
         lambda: deployment.query("""SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM actorjobs_runs WHERE state <> 'succeeded')

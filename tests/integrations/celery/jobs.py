@@ -26,7 +26,7 @@ async def add(x: int, y: int = 1) -> int:
     return x + y
 
 
-@aj.job("orders:charge", aliases=["shop.tasks.charge"])
+@aj.job("orders:charge", routing_keys=["shop.tasks.charge"])
 async def charge(order: UUID, due: datetime | None = None) -> str:
     return f"{type(order).__name__} {due}"
 

@@ -286,7 +286,7 @@ async def test_rejected_messages_are_kept_until_requeued(
     assert await shop.count(f"{shop.queue}.rejected") == 7
     assert await shop.count(shop.queue) == 0
     for message in (
-        "No job is registered for Celery task 'shop.tasks.total'. Add the alias 'shop.tasks.total' to a job.",
+        "No job is registered for Celery task 'shop.tasks.total'. Add it to a job's routing_keys.",
         f"Celery task shop.tasks.add (ID {sent['invalid']}): payload.x: Input should be a valid integer",
         "untrusted content of type pickle",
         "shop.tasks.add is followed by a chord, a group or a delayed task, which requires Celery. Use call_task()",

@@ -12,7 +12,6 @@ from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
-from actorjobs._store.limits.upcast_keys import UpcastKeys
 from actorjobs._store.records import WorkerMetadata
 from tests.store.conformance.features.limits import accepted, claim_runs, for_customer, set_limits
 from tests.store.conformance.support import JOB, OWNER, QUEUE, ending, envelope, settle, worker
@@ -122,22 +121,6 @@ async def claim_chunks(trial: Trial, runs: int) -> None:
     await accepted(trial.store, *per_customer(trial, runs))
     claims = await measure_claim(trial)
     assert [len(claim.followers) for claim in claims] == ([2] * trial.size if runs == 3 else [])
-
-
-@operation()
-async def claim_after_upcast(trial: Trial) -> None:
-    @aj.job(JOB, queue=QUEUE, limits=CONCURRENCY, version=2, upcast=lambda _payload, _version: {"customer_id": -1})
-    async def handler(customer_id: int) -> None: ...
-
-    store = await set_limits(trial.store, CONCURRENCY)
-    await accepted(store, *per_customer(trial))
-    claims = await claim_runs(store)
-    context = store._context  # pyright: ignore[reportPrivateUsage]
-    context.jobs.definitions = {JOB: get_definition(handler)}
-    context.partitions = Partitions(context.jobs.definitions, {})
-    with trial.measure():
-        await UpcastKeys(context).update_running()
-    assert (await store.runs.get(claims[-1].run_id)).limits == ("customer_id=-1",)
 
 
 @operation("breakers", limit=BREAKER)

@@ -110,21 +110,16 @@ async def dispatch_conflicting(trial: Trial, error: type[Exception], **fields: A
     assert all(isinstance(result, error) for result in results)
 
 
-@aj.job("suite:renamed", aliases=[JOB])
-async def renamed(n: int) -> None: ...
-
-
 @aj.job(JOB, version=2, upcast=lambda payload, version: payload)
 async def upgraded(n: int) -> None: ...
 
 
-@operation("keys", job=renamed, keyed=True)
-@operation("unique", job=renamed, rule=Unique())
-@operation("upgraded", job=upgraded, rule=Unique())
+@operation("keys", job=upgraded, keyed=True)
+@operation("unique", job=upgraded, rule=Unique(by=("n",)))
 async def dispatch_after_release(trial: Trial, job: Any, **fields: Any) -> None:
     ids = await accepted(trial.store, *build(trial, **fields))
     definition = get_definition(job)
-    trial.store.cipher.jobs.update({JOB: definition, definition.name: definition})
+    trial.store.cipher.jobs[JOB] = definition
     await repeat(trial, build(trial, **fields, job=definition.name, version=definition.version), ids)
 
 

@@ -54,7 +54,7 @@ class BuildReport(Job[ReportRef, Report, Services]):
     retry_delay = 5
     timeout = timedelta(minutes=1)
     tags = ["report"]  # noqa: RUF012 - as a user writes it
-    aliases = ["reports:make"]  # noqa: RUF012
+    routing_keys = ["reports:make"]  # noqa: RUF012
     title = "report"
     display_fields = ("id",)
 
@@ -111,7 +111,11 @@ def fake() -> JobContext[Services]:
 
 def test_definition_reflects_class_attributes() -> None:
     definition = BuildReport._definition
-    assert (definition.name, definition.queue, definition.aliases) == ("reports:build", "reports", ("reports:make",))
+    assert (definition.name, definition.queue, definition.routing_keys) == (
+        "reports:build",
+        "reports",
+        ("reports:make",),
+    )
     assert definition.retry == Retry(2, Fixed(5))
     assert (definition.timeout, definition.declared["tags"]) == (60, ("report",))
     assert definition.script == f"{__name__}:BuildReport"
@@ -201,7 +205,9 @@ def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
         zone: str = "a"
 
     assert Named._definition.name == "reports:child"
-    assert (Named._definition.aliases, Named._definition.title) == ((), None), "aliases and title are not inherited"
+    assert (Named._definition.routing_keys, Named._definition.title) == ((), None), (
+        "routing_keys and title are not inherited"
+    )
     assert (BuildReport._definition.title, Named._definition.display_fields) == ("report", ("id",))
     assert Named.envelope(ReportRef(id=1)).constructor_args == {"locale": "en", "pages": [], "zone": "a"}
     assert BuildReport._definition.name == "reports:build"
@@ -432,7 +438,7 @@ async def generating(self: Any, payload: Any, ctx: Any) -> AsyncIterator[int]:
         ({"expires_in": 0}, "expires_in to be"),
         ({"retention": "x"}, "retention to be"),
         ({"tags": "abc"}, "tags must be a list"),
-        ({"aliases": ["a:b"]}, "aliases must differ"),
+        ({"routing_keys": "a:b"}, "routing_keys must be a list"),
         ({"retry": 5}, "retry must be a Retry"),
         ({"retries": -1}, "retries to be"),
         ({"retry_delay": -1}, "retry_delay to be"),

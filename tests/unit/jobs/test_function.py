@@ -55,7 +55,7 @@ class Receipt(BaseModel):
     expires_in=timedelta(hours=1),
     retention=86400,
     tags=["mail"],
-    aliases=["mail:greet"],
+    routing_keys=["mail:greet"],
     title="welcome mail",
     display_fields=["email"],
 )
@@ -92,7 +92,7 @@ def fake() -> JobContext[Services]:
 
 def test_definition_reflects_decorator_options() -> None:
     definition = send_welcome._definition
-    assert (definition.name, definition.queue, definition.aliases) == ("mail:welcome", "emails", ("mail:greet",))
+    assert (definition.name, definition.queue, definition.routing_keys) == ("mail:welcome", "emails", ("mail:greet",))
     assert definition.retry == Retry(attempts=3)
     declared = definition.declared
     assert (definition.timeout, declared["expires_in"], declared["retention"]) == (30, 3600, 86400)
@@ -106,7 +106,7 @@ def test_a_definition_has_safe_defaults() -> None:
     definition = send_plain._definition
     assert (definition.queue, definition.retry, definition.timeout) == ("default", Retry(), None)
     assert definition.declared.keys() <= {"queue"}
-    assert definition.aliases == ()
+    assert definition.routing_keys == ()
     assert not definition.is_async
 
 
@@ -477,11 +477,10 @@ def test_invalid_handler_is_rejected_at_definition(function: Any, message: str) 
         ({"retention": -5}, "retention to be"),
         ({"tags": "mail"}, "tags must be a list"),
         ({"tags": ["x" * 65]}, "1 to 64 characters"),
-        ({"aliases": "mail:greet"}, "aliases must be a list"),
-        ({"aliases": ["Bad Name"]}, "A job name must"),
-        ({"aliases": ["a:b"]}, "aliases must differ"),
-        ({"aliases": ["a:c", "a:c"]}, "aliases must differ"),
-        ({"aliases": [5]}, "A job name must"),
+        ({"routing_keys": "mail:greet"}, "routing_keys must be a list"),
+        ({"routing_keys": [""]}, "to be a non-empty string"),
+        ({"routing_keys": [5]}, "to be a non-empty string"),
+        ({"routing_keys": ["order.*"]}, "Expected exact names"),
         ({"title": 5}, "title to be a string"),
         ({"title": "a\nb"}, "title to contain no control characters"),
         ({"display_fields": "email"}, "display_fields must be a list of fields"),

@@ -56,7 +56,7 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
     parameters = _parameters(task, types)
     options = _options(task, note)
     if aliases:
-        options = {"aliases": literal([job_name(alias) for alias in aliases]) or "", **options}
+        options = {"routing_keys": literal(list(aliases)) or "", **options}
     if _ERRBACK.fullmatch(" ".join(parameter.name for parameter in parameters)):
         return _write_errback(task, name, options, types, parameters[3:])
     declared = [_declaration(parameter, types) for parameter in parameters]

@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-import actorjobs as aj
-from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store.dependencies.graph import MAX_DEPTH
 from actorjobs._store.dependencies.successors import CascadeReason
@@ -40,18 +38,6 @@ async def advance_batches(store: Store, *batch_ids: str) -> None:
 
 
 class Waiting(StoreFixtures):
-    async def test_upcast_can_supply_the_unique_field_of_a_link(self, store: Store) -> None:
-        @aj.job("suite:link", version=2, upcast=lambda payload, version: {"n": 0, **payload})
-        async def upgraded(n: int) -> None: ...
-
-        first = await taken(store)
-        rule = aj.Unique(by=("n",)).to_json()
-        link = after(first.run_id, input_fields=("n",), job="suite:link", payload={}, unique=rule)
-        await accepted(store, link, after(first.run_id))
-        store.cipher.jobs[link.job] = get_definition(upgraded)
-        await end(store, first, result="{}")
-        assert count_by_queue(await unblock(store, first.run_id)) == {"suite": 2}
-
     @pytest.mark.core
     async def test_dependent_starts_once_after_last_dependency(self, store: Store, peer: Store) -> None:
         first = await taken(store)
@@ -127,7 +113,7 @@ class Waiting(StoreFixtures):
     async def test_retry_restores_dependents_whatever_the_wording(self, store: Store, travel: Travel) -> None:
         [first] = await accepted(store, envelope())
         earlier, unrelated, cascaded = await accepted(store, *(after(first) for _ in range(3)))
-        # Version 0.1.0 stores an operator's cancellation like a cascade.
+        # Older rows store an operator's cancellation like a cascade.
         await cancel_run(store, earlier, CascadeReason(f"it waited for {first}, which takes too long"))
         await travel(1)
         await cancel_run(store, first)
