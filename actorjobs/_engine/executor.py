@@ -25,6 +25,7 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.versions.links import UPCAST_REFUSED
 from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
@@ -159,10 +160,7 @@ class Executor:
 
     async def _check_upcast(self, claim: Claim, definition: Definition) -> None:
         if await self.services.store.jobs.has_merged_result(claim.run_id):
-            raise PayloadInvalid(
-                f"This chain link has version {claim.version}, and cannot be upcast, because the result that it "
-                "took may come from a newer release. Replay this run with a complete payload."
-            )
+            raise PayloadInvalid(UPCAST_REFUSED)
         if claim.job in self._jobs_with_changed_keys:
             return
         names = self.services.registry.partitions.key_fields(claim.job, claim.queue)

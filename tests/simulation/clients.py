@@ -24,7 +24,8 @@ class Clients:
     async def dispatch(self, kind: str, number: int, account: int = 0, delay: int = 0) -> None:
         if not self._cluster.latest.has_job(kind):
             return
-        request = Request(number, kind, account, self._cluster.clock.monotonic(), self._ledger.turn, delay)
+        version = self._cluster.releases[0].version
+        request = Request(number, kind, account, self._cluster.clock.monotonic(), self._ledger.turn, delay, version)
         self._ledger.requests[number] = request
         is_too_late = kind == "deadline" and delay > DEADLINE
         try:

@@ -14,6 +14,7 @@ from typing import Final
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.services import Services
+from actorjobs._jobs.versions.links import UPCAST_REFUSED
 from actorjobs._model.journal import MessageRecord, MessageState, Recovery, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
@@ -334,12 +335,16 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
         yield f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
     if run.replayed_as is not None:
         yield f"It has been superseded by run {run.replayed_as}."
-    elif run.state is RunState.DEAD_LETTERED and run.available_at >= BLOCKED_UNTIL:  # It could not take its input.
+    elif run.state is RunState.DEAD_LETTERED and _has_refused_input(run):
         yield "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
     elif snapshot.recovery.advice:
         yield snapshot.recovery.advice
     elif run.state in REOPENABLE and not brief:
         yield "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
+
+
+def _has_refused_input(run: Run) -> bool:
+    return run.available_at >= BLOCKED_UNTIL or any(error.message == UPCAST_REFUSED for error in run.errors[-1:])
 
 
 def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:

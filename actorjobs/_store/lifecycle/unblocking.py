@@ -240,15 +240,16 @@ def _apply(
     ready = [run_id for run_id in decisions if run_id not in reasons]
     missing = _find_missing_inputs(connection, ready)
     ready = [run_id for run_id in ready if run_id not in missing]
-    payloads, deferred, rejected = _merge_payloads(context, connection, ready)
+    payloads, sources, deferred, rejected = _merge_payloads(context, connection, ready)
     reasons |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
     skipped = deferred.union(rejected, reasons)
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     free = [run_id for run_id in ready if run_id not in skipped]
     ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
-    canceled = _start_unique(context, connection, free, payloads, now)
-    due = _start(connection, free, payloads, now)
+    merged = {run_id: {"payload": payloads[run_id], "input_from": source} for run_id, source in sources.items()}
+    canceled = _start_unique(context, connection, free, merged, now)
+    due = _start(connection, free, merged, now)
     canceled += _finish(connection, reasons, RunState.CANCELED, now)
     failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
     taken, called = perform_actions(context, connection, actions)
@@ -338,16 +339,14 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
 
 
 def _start(
-    connection: Connection, run_ids: Sequence[str], payloads: Mapping[str, str | None], now: datetime
+    connection: Connection, run_ids: Sequence[str], merged: Mapping[str, Row], now: datetime
 ) -> Sequence[NextAttempt]:
     """Unblock these runs with their merged payloads."""
     if not run_ids:
         return ()
     # A unique run is no longer blocked, and a duplicate may already have replaced its payload.
-    sources = _OF_BLOCKED.where(dependencies.c.input_fields.is_not(None))
-    rows = fetch_among(connection, sources, dependencies.c.dependent_id, payloads.keys() & run_ids)
-    inputs = {row["dependent_id"]: row["depends_on_id"] for row in rows}
-    update_runs(connection, {run_id: {"payload": payloads[run_id], "input_from": inputs[run_id]} for run_id in inputs})
+    blocked = fetch_among(connection, select(runs.c.id).where(*IS_BLOCKED), runs.c.id, merged.keys() & run_ids)
+    update_runs(connection, {row["id"]: merged[row["id"]] for row in blocked})
     is_selected = runs.c.id.in_(run_ids)
     connection.execute(update(runs).where(is_selected, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
     connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(run_ids)))
@@ -359,7 +358,7 @@ def _start_unique(
     context: StoreContext,
     connection: Connection,
     run_ids: list[str],
-    payloads: Mapping[str, str | None],
+    merged: Mapping[str, Row],
     now: datetime,
 ) -> list[RunSummary]:
     """Acquire the unique keys of the unique runs in `run_ids`.
@@ -376,10 +375,12 @@ def _start_unique(
     values: dict[str, Row] = {}
     reasons: dict[str, str] = {}
     for run_id, row in rows.items():
-        completed = payloads.get(run_id)
-        values[run_id] = {"available_at": now, "seq": row["seq"] + 1} | ({"payload": completed} if completed else {})
+        completed = merged.get(run_id, {})
+        values[run_id] = {"available_at": now, "seq": row["seq"] + 1, **completed}
         try:
-            new.append(describe_as_dispatch(context, row, context.cipher.decrypt(run_id, completed or row["payload"])))
+            payload = context.cipher.decrypt(run_id, completed.get("payload", row["payload"]))
+            envelope, new_row = describe_as_dispatch(context, row, payload)
+            new.append((envelope, new_row | {"input_from": completed.get("input_from")}))
         except ActorJobsError as error:
             reasons[run_id] = f"its unique key could not be acquired: {error}"
     duplicates = start_unique(context, connection, new, values, now)
@@ -418,6 +419,8 @@ class _Inputs(NamedTuple):
 
     payloads: dict[str, str | None]
     """The new payloads in stored form, or `None` if the payload or the result is corrupt."""
+    sources: dict[str, str]
+    """The run whose result each new payload includes."""
     deferred: set[str]
     """The runs that need an encryption key that this process lacks."""
     rejected: dict[str, str]
@@ -441,7 +444,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)),
         )
     )
-    inputs = _Inputs({}, set(), {})
+    inputs = _Inputs({}, {}, set(), {})
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
     rows = context.fetch_all(connection, query, owners=owners) if run_ids else ()
     for row in rows:
@@ -470,4 +473,5 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
                 )
             else:
                 inputs.payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
+                inputs.sources[run_id] = row["depends_on_id"]
     return inputs

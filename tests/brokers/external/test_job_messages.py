@@ -384,7 +384,9 @@ async def test_possible_duplicate_of_a_newer_run_is_retried(broker: Broker, capl
         await wait_until_recorded(worker, 1)
     assert await broker.depth(broker.rejected) == 0
     async with broker.runtime(new.job):
+        await broker.publish("apply", {"account": 8, "event": 2})
         await until(lambda: sorted(new.calls) == [1, 2])
+    assert await broker.depth(broker.rejected) == 0
 
 
 async def test_message_with_a_newer_parameter_keeps_its_delay(broker: Broker) -> None:

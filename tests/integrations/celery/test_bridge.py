@@ -43,6 +43,20 @@ async def wait_for_finished(runtime: aj.Runtime, count: int) -> dict[str, aj.typ
             await asyncio.sleep(0.05)
 
 
+async def test_task_goes_to_the_subscriber_on_its_queue(shop: Shop, sqlite_url: str) -> None:
+    async def handle() -> None: ...
+
+    queues = {"first": shop.queue, "second": f"{shop.queue}.emails"}
+    jobs = [aj.job(name, queue=queue, routing_keys=["Shop.Ping"])(handle) for name, queue in queues.items()]
+    sent = await shop.produce(f"""
+        for name, queue in {queues}.items():
+            sent[name] = app.send_task("Shop.Ping", queue=queue)
+    """)
+    async with bridged(shop, sqlite_url, jobs=jobs) as runtime:
+        runs = await wait_for_finished(runtime, 2)
+    assert {run.job: task_id for task_id, run in runs.items()} == sent
+
+
 async def test_arguments_become_the_payload(shop: Shop, sqlite_url: str) -> None:
     sent = await shop.produce(f"""
         from datetime import UTC, datetime
