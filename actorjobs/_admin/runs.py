@@ -504,11 +504,8 @@ class Runs:
         require_step("Replaying a run")
         original = await self._store.runs.envelope(run_id)
         changes: dict[str, Any] = {"replay_if": only_if, "replay_from": from_step}
-        # Manual retries increase `max_attempts`, so restore it from the retry policy.
-        if original.retry is not None:
-            changes["max_attempts"] = original.retry["attempts"]
-        elif original.job in self._registry.jobs:
-            changes["max_attempts"] = self._registry.jobs[original.job].retry.attempts
+        if original.job in self._registry.jobs and original.queue not in self._registry.queue_names:
+            changes["queue"] = self._registry.jobs[original.job].queue
         await self._check_step(run_id, from_step)
         if original.traceparent is not None:
             changes["tracestate"] = with_member(

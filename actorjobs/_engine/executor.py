@@ -122,8 +122,25 @@ class Executor:
         """Create an attempt and start its span."""
         clock = self.services.clock
         claimed_at = clock.monotonic()
+        claim = self._apply_definition(claim)
         span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
         return kind(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
+
+    def _apply_definition(self, claim: Claim) -> Claim:
+        """Give a claim this release's attempt limit and timeout, which its settlement records."""
+        definition = self.services.registry.jobs.get(claim.job)
+        if definition is None:
+            return claim
+        try:
+            attempts = definition.retry_for(claim).attempts
+        except ActorJobsError:  # A corrupt policy is reported only if the attempt fails.
+            attempts = claim.max_attempts
+        # After a manual retry or a lowered limit, this attempt is the last.
+        max_attempts = max(attempts, claim.failures + 1)
+        timeout = definition.timeout_for(claim)
+        if claim.max_attempts == max_attempts and claim.attempt_timeout == timeout:
+            return claim
+        return replace(claim, max_attempts=max_attempts, attempt_timeout=timeout)
 
     async def finish(self, attempt: RunningAttempt, result: AttemptResult) -> Settlement:
         """Redact the attempt's error, end its span, and return its settlement."""

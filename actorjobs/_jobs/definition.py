@@ -26,7 +26,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry, override_retry
-from actorjobs._model.run import RAW_VERSION
+from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._support.validation import check_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
@@ -107,9 +107,9 @@ class Definition(JobSignature):
         """Return the retry policy of a run, which its dispatch may have overridden."""
         return self.retry if claim.retry is None else override_retry(self.retry, decode(claim.retry))
 
-    def timeout_for(self, claim: Claim) -> float | None:
+    def timeout_for(self, run: Claim | Envelope) -> float | None:
         """Return the timeout of a run, which its dispatch may have overridden."""
-        return self.timeout if claim.timeout is None else claim.timeout
+        return self.timeout if run.timeout is None else run.timeout
 
     def decode_payload(
         self, json_text: str, constructor_args_json: str | None = None, *, version: int | None = None

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.definition import DEFAULT_RETRY, Definition
 from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_options, check_version
@@ -43,6 +43,8 @@ def validate_envelope(envelope: object, definition: Definition | None) -> Envelo
         raise InvalidOption(f"max_attempts must be from 1 to {MAX_ATTEMPTS}, got {envelope.max_attempts}.")
     if envelope.retry is not None:
         Retry.from_json(envelope.retry)
+    elif definition is not None and envelope.script is None:  # No job has built the envelope.
+        _check_max_attempts(envelope, definition)
     if envelope.traceparent is not None and _TRACEPARENT.fullmatch(envelope.traceparent) is None:
         raise InvalidOption("traceparent is not a valid W3C trace context. Omit it to generate a new trace.")
     if envelope.version == RAW_VERSION and external_publisher.get() is not None:
@@ -59,6 +61,15 @@ def validate_envelope(envelope: object, definition: Definition | None) -> Envelo
     return envelope
 
 
+def _check_max_attempts(envelope: Envelope, definition: Definition) -> None:
+    """Reject a `max_attempts` that the worker would ignore."""
+    if envelope.max_attempts not in (DEFAULT_RETRY.attempts, definition.retry.attempts):
+        raise InvalidOption(
+            f"Expected max_attempts to match the job's {definition.retry.attempts}, got {envelope.max_attempts}. "
+            f"To override the retry policy, set retry=Retry({envelope.max_attempts}).to_json()."
+        )
+
+
 def check_payload_size(envelope: Envelope, definition: Definition | None) -> None:
     """Raise `PayloadInvalid` if the payload exceeds the `max_size` of a known job."""
     if definition is not None:
@@ -67,7 +78,7 @@ def check_payload_size(envelope: Envelope, definition: Definition | None) -> Non
 
 def check_due_time(envelope: Envelope, definition: Definition, now: datetime) -> None:
     """Raise `InvalidOption` if the run would not be due before the job's deadline."""
-    check_start(definition, _measure_delay(envelope, now))
+    check_start(definition, measure_delay(envelope, now))
 
 
 def check_dependents(envelopes: Sequence[Envelope], jobs: Mapping[str, Definition], now: datetime) -> None:
@@ -75,12 +86,12 @@ def check_dependents(envelopes: Sequence[Envelope], jobs: Mapping[str, Definitio
     waits: dict[str, float] = {}
     for envelope in envelopes:
         if envelope.delay or envelope.run_at:
-            waits[envelope.id] = _measure_delay(envelope, now)
+            waits[envelope.id] = measure_delay(envelope, now)
         elif waits and envelope.after:
             waits[envelope.id] = max(waits.get(after.id, 0.0) for after in envelope.after)
             if envelope.job in jobs:
                 check_start(jobs[envelope.job], waits[envelope.id])
 
 
-def _measure_delay(envelope: Envelope, now: datetime) -> float:
+def measure_delay(envelope: Envelope, now: datetime) -> float:
     return envelope.delay or ((envelope.run_at or now) - now).total_seconds()

@@ -76,6 +76,8 @@ class Claim(AttemptCounters):
     """The total by which progress has reduced `lost_attempts`."""
     root_traceparent: str | None = None
     """The span of the latest attempt that started a trace, which retries continue."""
+    attempt_timeout: float | None = None
+    """The timeout to record with the run. `timeout` is only the dispatch's override."""
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 

@@ -306,8 +306,10 @@ class Run:
             `ContinueAsNew`.
         lost_attempts: The number of lost workers that were charged to the run since
             progress last reset the count.
-        max_attempts: The number of failures at which the run is dead-lettered.
-        timeout: The time limit per attempt, or `None` for no limit.
+        max_attempts: The number of failures at which the run is dead-lettered, as of
+            its last finished attempt. Until then, this is the sender's value.
+        timeout: The time limit that the dispatch has set, or else that of the last
+            finished attempt, or `None`.
         inserted_at: The time at which the dispatch was accepted.
         available_at: The time at which the run is due. For a blocked run, this is a
             placeholder in the year 9999.
@@ -452,9 +454,10 @@ class Envelope(BaseModel):
         tracestate: The W3C `tracestate` header to propagate.
         baggage: The W3C `baggage` header to propagate.
         attempt: The number of attempts already made, normally 0.
-        max_attempts: The number of failures at which the run is dead-lettered.
-        retry: A retry policy for this run, in the format of `Retry.to_json()`.
-        timeout: The time limit per attempt, or `None` for no limit.
+        max_attempts: The limit that the run's record shows until its first attempt
+            ends. It is only informational. To change the limit, set `retry`.
+        retry: An override of the job's retry policy, in the format of `Retry.to_json()`.
+        timeout: An override of the job's time limit per attempt.
         unique: The job's `Unique` options, as a JSON object.
         retention: The time to keep the finished run, or `None` to use the settings.
         parent: The ID of the run whose handler built this envelope.

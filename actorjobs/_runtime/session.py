@@ -33,6 +33,7 @@ from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.envelope_validation import measure_delay
 from actorjobs._jobs.logs import KeepLogs
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.options.queue import Queue
@@ -86,7 +87,8 @@ class _VirtualClockSubscriber(Subscriber):
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:
             if envelope.expires_in is not None and not in_tx:
-                self._clock.call_later(envelope.expires_in, self._idle.mark_dirty)
+                delay = measure_delay(envelope, self._clock.now())
+                self._clock.call_later(max(delay + envelope.expires_in, 0), self._idle.mark_dirty)
 
     def changed(self, change: Observation) -> None:
         self._idle.mark_dirty()

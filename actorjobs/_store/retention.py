@@ -60,6 +60,8 @@ DEAD_WORKER_RETENTION = timedelta(days=1)
 UNUSED_SCHEDULE_RETENTION = timedelta(days=30)
 STATELESS_KEY_RETENTION = timedelta(hours=1)
 MAX_RETENTION_SECONDS = 100 * 365 * 86400.0
+RELEASE_MARGIN = timedelta(hours=1)
+"""The time for which a record that was still needed does not count as overdue."""
 RESTART_SECONDS = 60.0
 """The time after which finished sweeps start again, even if others are still running."""
 MAX_BATCHES = 500
@@ -191,7 +193,7 @@ class Retention(Repository):
             oldest: Sequence[Any] = ()
             async for window in self._find_windows(cohort, now):
                 query = self._select_runs(runs.c.finished_at, *window, *_is_deletable())
-                query = query.where(~_has_just_released(runs.c.parent, now))
+                query = query.where(~_has_just_released(runs.c.parent, now), ~_has_key_at(now - RELEASE_MARGIN))
                 if oldest := await self._context.read_all(query.limit(1)):
                     break
             if cohort.is_default and cohort.state in _BATCH_STATES:
@@ -275,7 +277,7 @@ class Retention(Repository):
 
     async def _sweep_runs(self, cohort: _Cohort, now: datetime) -> Sweep:
         def delete_some(window: Conditions, connection: Connection) -> tuple[int, bool]:
-            query = self._select_runs(runs.c.id, *window, *_is_deletable()).limit(self._limit)
+            query = self._select_runs(runs.c.id, *window, *_is_deletable(), ~_has_key_at(now)).limit(self._limit)
             run_ids = connection.scalars(query.with_for_update(skip_locked=True)).all()
             count = self._delete_runs(connection, run_ids)
             return count, count == self._limit or count < len(run_ids)
@@ -337,14 +339,14 @@ class Retention(Repository):
                 pending = sorted(row.id for row in await self._context.read_all(ids.where(in_window)))
                 begun: Sequence[str] = ()
                 while begun or pending:
-                    work = partial(self._delete_batches, is_old, pending, begun)
+                    work = partial(self._delete_batches, is_old, now, pending, begun)
                     count, pending, begun = await self._context.database.write(work)
                     self._deleted += count
                     has_deleted |= count > 0
                     yield
 
     def _delete_batches(
-        self, is_old: Conditions, pending: list[str], begun: Sequence[str], connection: Connection
+        self, is_old: Conditions, now: datetime, pending: list[str], begun: Sequence[str], connection: Connection
     ) -> tuple[int, list[str], Sequence[str]]:
         """Continue to delete the `begun` batches, or begin with the next `pending` ones.
 
@@ -364,7 +366,8 @@ class Retention(Repository):
         begun = connection.scalars(query.where(among(batches.c.id, begun))).all()
         if not begun:
             return 0, pending, ()
-        members = select(runs.c.id, _is_shared()).where(among(runs.c.batch, with_callbacks(begun))).limit(self._limit)
+        outlives_batch = or_(_is_shared(), _has_key_at(now))
+        members = select(runs.c.id, outlives_batch).where(among(runs.c.batch, with_callbacks(begun))).limit(self._limit)
         rows: Sequence[Any] = connection.execute(self._seek_members(members)).all()
         shared = [run_id for run_id, is_shared in rows if is_shared]
         update_all(connection, shared, batch=None)
@@ -406,10 +409,15 @@ def _is_shared() -> ColumnElement[bool]:
     return or_(is_found(adopters), is_found(dependents.where(is_outside)), is_awaited(runs.c.id))
 
 
+def _has_key_at(at: datetime) -> ColumnElement[bool]:
+    """Build the SQL condition that a run's `key_expires_in` has not passed at a time."""
+    return runs.c.key_expires_at.is_not(None) & (runs.c.key_expires_at > at)
+
+
 def _has_just_released(parent_id: ColumnElement[str], now: datetime) -> ColumnElement[bool]:
     """Build the SQL condition that a parent may have needed a record until less than an hour ago."""
     parent = runs.alias("releaser")
-    is_recent = func.coalesce(parent.c.finished_at, parent.c.continued_at) > now - timedelta(hours=1)
+    is_recent = func.coalesce(parent.c.finished_at, parent.c.continued_at) > now - RELEASE_MARGIN
     return is_found(select(parent.c.id).where(parent.c.id == parent_id, is_recent))
 
 

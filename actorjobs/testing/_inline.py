@@ -149,6 +149,7 @@ class InlineDispatcher(BaseDispatcher):
         backend = _Backend(stored, definition)
         journal = _Journal(self._runs.find_finished)
         ctx = build_context(definition, envelope, self._app, backend, journal)
+        stored.update(max_attempts=ctx.max_attempts, timeout=definition.timeout_for(envelope))
         if isinstance(ctx, DurableContext):
             journal.bind(get_journal(ctx), stored.run.inserted_at)
         variables = self._variables.copy()

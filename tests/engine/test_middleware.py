@@ -401,13 +401,12 @@ async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> 
         await runtime.runs.delete(waiting.id)
         await until("accepted", "rescheduled", "canceled", "deleted", run_id=waiting.id)
 
-        in_a_minute = datetime.now(UTC) + timedelta(minutes=1)
-        late = await double.dispatch(Work(n=1), run_at=in_a_minute, expires_in=0.01)
+        a_minute_ago = datetime.now(UTC) - timedelta(minutes=1)
+        late = await double.dispatch(Work(n=1), run_at=a_minute_ago, expires_in=0.01)
         expired = (await until("accepted", "expired", run_id=late.id))[-1]
         assert (expired.job, expired.state) == ("test:double", aj.RunState.EXPIRED)
         await runtime.runs.retry(late.id)
-        await runtime.runs.reschedule(late.id, datetime.now(UTC))
-        await until("accepted", "expired", "reopened", "rescheduled", "started", "succeeded", run_id=late.id)
+        await until("accepted", "expired", "reopened", "started", "succeeded", run_id=late.id)
 
         await runtime.queues.pause("work", reason="maintenance")
         await runtime.queues.scale("work", 2)

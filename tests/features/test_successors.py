@@ -227,12 +227,6 @@ async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
 
 
 @pytest.mark.slow
-async def test_rejects_delay_that_outlasts_expiry(runtime: aj.Runtime) -> None:
-    with pytest.raises(aj.InvalidOption, match="would expire before its delay has elapsed"):
-        await work.options(delay=60, expires_in=60).dispatch("good")
-
-
-@pytest.mark.slow
 async def test_batch_is_refilled_by_concurrent_dispatches(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", then=then) as batch:
         keyed = [work.options(idempotency_key=f"k{n}") for n in range(20)]

@@ -29,12 +29,12 @@ from tests.simulation.features import (
     SAGAS,
     SLEEP,
     SNOOZE,
+    TIMEOUT,
     UPCASTS,
 )
+from tests.simulation.invariants import check_policy
 from tests.simulation.ledger import Request
 from tests.simulation.service import Service
-
-RETRY = aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF))
 
 dependencies = Dependencies()
 
@@ -69,6 +69,9 @@ class Release:
         self.mixins = mixins
         self.changes = changes
         self.queue = "other" if "move_queue" in changes else "default"
+        self.queues = [self.queue] if "retire_queue" in changes else ["default", self.queue]
+        self.attempts = ATTEMPTS + 1 if "raise_attempts" in changes else ATTEMPTS
+        self.timeout = TIMEOUT if "add_timeout" in changes else None
         self._model = build_model(1 if "use_cents" in changes else 100, "add_field" in changes)
         self._upcasts = [change for change in changes if change in UPCASTS]
         self.version = 1 + len(self._upcasts)
@@ -76,6 +79,10 @@ class Release:
 
     def has_job(self, name: str) -> bool:
         return name != "retired" or "remove_job" not in self.changes
+
+    def reference(self, name: str) -> aj.JobRef[Any, Any]:
+        """Return a job as another service declares it."""
+        return aj.JobRef(name, self._model, int, queue=self.queue, version=self.version)
 
     def item(self, request: Request) -> Any:
         amount = CENTS // self._model.cents_per_unit
@@ -90,7 +97,8 @@ class Release:
     def _define(self, name: str) -> Any:
         options = {
             "queue": self.queue,
-            "retry": RETRY,
+            "retry": aj.Retry(self.attempts, aj.Fixed(BACKOFF)),
+            "timeout": self.timeout,
             "plaintext_fields": ["account", "number"],
         }
         if self._upcasts:
@@ -128,7 +136,10 @@ class Release:
 
     def _options(self, name: str) -> dict[str, Any]:
         return {
-            "plain": {"retry": aj.Retry(ATTEMPTS, aj.Fixed(BACKOFF), max_elapsed=SNOOZE - BACKOFF), "encrypt": False},
+            "plain": {
+                "retry": aj.Retry(self.attempts, aj.Fixed(BACKOFF), max_elapsed=SNOOZE - BACKOFF),
+                "encrypt": False,
+            },
             "sync": {"retry": None, "retries": ATTEMPTS - 1, "retry_delay": BACKOFF},
             "expiring": {"expires_in": EXPIRY},
             "distinct": {"unique": aj.Unique()},
@@ -152,7 +163,8 @@ class Release:
         }.get(name, {})
 
     def _default(self, name: str) -> Callable[..., Any]:
-        async def perform(item: self._model) -> int:
+        async def perform(item: self._model, ctx: aj.JobContext) -> int:
+            check_policy(get_service().ledger, item.number, ctx, self.attempts, self.timeout)
             await call(name, item)
             return item.number
 

@@ -93,6 +93,9 @@ class Clients:
                 await job("join").options(after=first).dispatch(item)
             elif kind == "parameters":
                 await job(kind).options(**options).dispatch(**item.model_dump(exclude_defaults=True))
+            elif kind == "referenced":
+                async with cluster.new_other_service().client() as other:
+                    await other.dispatch(cluster.releases[0].reference(kind).envelope(item, **options))
             elif kind == "batch":
                 await self._fill_batch(request, item, options)
             elif kind == "scheduled":

@@ -52,7 +52,7 @@ class Cluster(Fleet):
         queue = aj.Queue(CONCURRENCY, fair_by="tenant" if "fairness" in self.settings else None)
         return {
             "jobs": [release.job(name) for name in self._jobs if release.has_job(name)],
-            "queues": dict.fromkeys(["default", release.queue], queue),
+            "queues": dict.fromkeys(release.queues, queue),
             "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
             "lease": MIN_LEASE,
             "random": Random(0),
@@ -69,9 +69,23 @@ class Cluster(Fleet):
     def _new_client(self, release: Release) -> aj.Runtime:
         return aj.Runtime(store=self.database.url, clock=self.clock, **self._configure(release))
 
+    def new_other_service(self) -> aj.Runtime:
+        """Return the runtime of a second service, which has none of the jobs."""
+        return aj.Runtime(store=self.database.url, clock=self.clock)
+
+    async def _may_retire_queue(self, release: Release) -> bool:
+        """Return whether every process has moved to the new queue, and the old one has drained."""
+        if self.latest.queue == "default" or any(running is not self.latest for running in self.releases.values()):
+            return False
+        async with open_undeployed(self._new_client(release)) as client:
+            failed = await client.runs.list(state=FAILED, queue="default", search_seconds=60)
+            return not failed.runs and not (await client.check_pending()).incompatible
+
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""
         release = get_release(tuple(dict.fromkeys((*self.latest.changes, *changes))), self.latest.mixins)
+        if "retire_queue" in changes and not await self._may_retire_queue(release):
+            return
         if "remove_job" not in changes or await self._may_remove_names(release):
             self._history.append(release)
             self._target = release

@@ -16,6 +16,7 @@ LATENCY = 3
 RATE_PERIOD = 30
 SLEEP = 100
 SNOOZE = 70
+TIMEOUT = 60
 RETENTION = 7 * 86400
 
 
@@ -43,6 +44,7 @@ _SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "li
 
 KINDS = {
     **{name: _kind(name) for name in (*_SIMPLE, *UNIQUE, *ORDERED, *TRANSACTIONAL, "paced", "resubmitted")},
+    "referenced": _kind("referenced"),
     **{name: _kind(f"{name} pack", "charge receipt pack ship") for name in ORDERS},
     "chunked": _kind("chunked followup"),
     "chain": _kind("link1 link2 link3"),
@@ -72,6 +74,7 @@ UPCASTS = ("bump_version", "use_cents")
 LIMIT_CHANGES = ("add_limit", "raise_limit", "replace_limit", "remove_limit")
 CHANGES = {
     **dict.fromkeys((*UPCASTS, *LIMIT_CHANGES, "add_field", "move_queue"), tuple(KINDS)),
+    **dict.fromkeys(("add_timeout", "raise_attempts", "retire_queue"), tuple(KINDS)),
     "add_step": ORDERS,
     "rename_sleep": SAGAS,
     "make_durable": ("promoted",),

@@ -32,7 +32,7 @@ INVARIANTS = (
     *("progress", "delivery", "idempotency", "durability", "payload", "tenant", "transactions", "streams"),
     *("uniqueness", "freshness", "order", "concurrency", "rate", "pause"),
     *("delay", "sleep", "expiry", "deadline", "dependencies"),
-    *("cancellation", "compensation", "restart", "retries", "advice", "privacy", "errors"),
+    *("cancellation", "compensation", "restart", "retries", "policy", "advice", "privacy", "errors"),
 )
 TOLERANCE = 0.01
 """Seconds by which two clock readings may differ, because nearby timers fire together."""
@@ -92,7 +92,8 @@ def _check_time(ledger: Ledger, call: Call) -> Checks:
         start = min(old.at for old in request.calls if old.effect == SLEEPS[call.effect])
         yield "sleep", call.at - start >= SLEEP - TOLERANCE
     if request.kind == "expiring" and not (request.calls or request.restored_in):
-        yield "expiry", age <= EXPIRY + TOLERANCE
+        due = ledger.rescheduled.get(call.run_id, request.at + request.delay)
+        yield "expiry", call.at <= due + EXPIRY + TOLERANCE
     if request.kind == "deadline" and call.effect == "ship" and not request.restored_in:
         yield "deadline", age <= DEADLINE + TOLERANCE or _was_cut_off(call)
 
@@ -112,6 +113,14 @@ def _check_limits(ledger: Ledger, call: Call) -> Checks:
         yield "pause", scope not in ledger.paused
         if since := ledger.limited.get(scope):
             yield "concurrency", not any(scope in old.scopes and old.start.turn > since for old in active)
+
+
+def check_policy(ledger: Ledger, number: int, ctx: aj.JobContext, attempts: int, timeout: float | None) -> None:
+    """Check that an attempt has the options of its worker's release."""
+    request = ledger.requests[number]
+    expected = max(attempts, ctx.failures + 1)
+    expect(ledger, ctx.max_attempts == expected, "policy", request, f"{ctx.max_attempts} attempts, not {expected}")
+    expect(ledger, (ctx.deadline is None) == (timeout is None), "policy", request, f"has the deadline {ctx.deadline}")
 
 
 def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:

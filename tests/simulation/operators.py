@@ -162,7 +162,7 @@ class Operator:
                 "postpone" if seconds else "reschedule", [run], partial(self._api.runs.reschedule, run.id, run_at)
             )
         except aj.InvalidOption as error:
-            if self.request_of(run).kind not in ("deadline", "expiring"):
+            if self.request_of(run).kind != "deadline":
                 raise
             return error
 

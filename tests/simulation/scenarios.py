@@ -67,6 +67,8 @@ class _Generator:
             scenario.append((verb, *self._arguments(verb)))
             if verb in ("release", "rollback"):
                 scenario.append(pick(("rollout",), ("rollout",), ("restart", 0), ("restart", 1)))
+                if "move_queue" in scenario[-2]:
+                    scenario += pick([], [("advance", 120), ("release", "retire_queue"), ("rollout",)])
         return scenario
 
     def _arguments(self, verb: str) -> Sequence[Any]:

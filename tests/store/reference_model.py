@@ -143,6 +143,7 @@ class Ledger:
         self._supersede(duplicate, self.runs.values())
         duplicate.state = advance(duplicate.state, Transition.REPLACE)
         duplicate.available_at, duplicate.expires_at = _times(envelope, now)
+        duplicate.envelope = duplicate.envelope.model_copy(update={"expires_in": envelope.expires_in})
         duplicate.max_attempts = envelope.max_attempts
         duplicate.failures = 0
         duplicate.lost_attempts = 0
@@ -240,6 +241,8 @@ class Ledger:
 
     def reschedule(self, entry: Entry, due: datetime) -> None:
         entry.state = advance(entry.state, Transition.RESCHEDULE)
+        if entry.expires_at is not None:
+            entry.expires_at = due + timedelta(seconds=entry.envelope.expires_in)
         entry.available_at = due
         entry.seq += 1
 
@@ -262,5 +265,5 @@ def _key_after_finish(unique_key: UniqueKey | None) -> UniqueKey | None:
 
 
 def _times(envelope: Envelope, now: datetime) -> tuple[datetime, datetime | None]:
-    expires_at = None if envelope.expires_in is None else now + timedelta(seconds=envelope.expires_in)
-    return now + timedelta(seconds=envelope.delay or 0.0), expires_at
+    due = now + timedelta(seconds=envelope.delay or 0.0)
+    return due, None if envelope.expires_in is None else due + timedelta(seconds=envelope.expires_in)

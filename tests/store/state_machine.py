@@ -248,7 +248,6 @@ class DeliveryMachine(RuleBasedStateMachine):
         is_awaited: bool,
     ) -> None:
         """Dispatch a run, optionally while a fetcher is waiting for a notification."""
-        expires_in = None if expires_in is None else delay + expires_in
         envelope = self._envelope(queue, priority, max_attempts, delay=delay or None, expires_in=expires_in)
         process = self._process(which)
         due = self._clock.now() + timedelta(seconds=delay)

@@ -160,6 +160,11 @@ def _find_incompatibility(registry: Registry, run: Run, steps: Sequence[StepReco
 def _check_job(registry: Registry, run: Run | Envelope) -> str | None:
     if run.job not in registry.jobs:
         return "unknown job"
+    if run.queue not in registry.queue_names:
+        return (
+            f"unknown queue: this code does not serve queue {run.queue}. Keep declaring the queue until it has "
+            "drained, and call schedules.put() again for its schedules"
+        )
     version = registry.jobs[run.job].version
     return f"newer version: this code supports up to version {version}" if run.version > version else None
 

@@ -13,7 +13,7 @@ from actorjobs._jobs.declare.signature import is_payload
 from actorjobs._jobs.definition import prefix_errors
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
-from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_max_size, check_options
+from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_max_size, check_options, check_version
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import InvalidOption
 
@@ -27,7 +27,10 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
 
     Use it to dispatch the job and read its results without importing its handler. The
     other service's retry policy and timeout apply, unless you override them with
-    `options(retry=..., timeout=...)`.
+    `options(retry=..., timeout=...)`. Its limits and its deadline apply too.
+
+    Only a sender can apply `queue`, `priority`, `unique`, `expires_in`, `retention`,
+    `tags`, and `trace`. If the job declares any of them, repeat them in `options()`.
 
     Example:
         ```python
@@ -39,16 +42,30 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
 
     @overload
     def __init__(
-        self: JobRef[P2, None], name: str, payload: type[P2], result: None, *, queue: str = ..., max_size: int = ...
+        self: JobRef[P2, None],
+        name: str,
+        payload: type[P2],
+        result: None,
+        *,
+        queue: str = ...,
+        version: int = ...,
+        max_size: int = ...,
     ) -> None: ...
 
     @overload
     def __init__(
-        self, name: str, payload: type[P], result: type[R], *, queue: str = ..., max_size: int = ...
+        self, name: str, payload: type[P], result: type[R], *, queue: str = ..., version: int = ..., max_size: int = ...
     ) -> None: ...
 
     def __init__(
-        self, name: str, payload: Any, result: Any, *, queue: str = DEFAULT_QUEUE, max_size: int = LIMITS.payload
+        self,
+        name: str,
+        payload: Any,
+        result: Any,
+        *,
+        queue: str = DEFAULT_QUEUE,
+        version: int = 1,
+        max_size: int = LIMITS.payload,
     ) -> None:
         """Create a reference.
 
@@ -58,11 +75,13 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
             result: The result class, or `None` if the job returns nothing. Use a
                 `RootModel` for types such as `list[int]`.
             queue: The queue to dispatch to.
+            version: The job's version that `payload` describes. The other service
+                upcasts payloads of older versions.
             max_size: The job's `max_size` in the other service, in bytes.
 
         Raises:
-            InvalidOption: A name or `max_size` is invalid, or `payload` is not a
-                Pydantic model.
+            InvalidOption: A name, `version`, or `max_size` is invalid, or `payload` is
+                not a Pydantic model.
         """
         with prefix_errors(check_job_name(name)):
             if not is_payload(payload):
@@ -74,6 +93,7 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
                 payload=ModelPayload(payload),
                 result=result_codec(NoneType if result is None else result),
                 declared=check_options({"queue": queue}),
+                version=check_version(version),
                 max_size=check_max_size(max_size),
             )
         super().__init__(signature)

@@ -86,6 +86,7 @@ class JobSignature:
     def __post_init__(self) -> None:
         template = {"queue": DEFAULT_QUEUE, "priority": DEFAULT_PRIORITY, **envelope_fields(self.declared)}
         template["job"] = self.name
+        template.pop("timeout", None)  # In an envelope, it would override the timeout of the deployed code.
         if self.script:
             template["script"] = self.script
         if self.version > 1:

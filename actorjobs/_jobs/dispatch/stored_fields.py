@@ -18,7 +18,7 @@ from actorjobs.errors import InvalidOption
 
 _FIELDS_WITHOUT_COLUMN = (
     *("v", "attempt", "script", "unique", "after", "added_by", "replay_if", "replay_from", "dispatched_by"),
-    *("delay", "run_at", "expires_in", "key_expires_in", "on_failed_key"),
+    *("delay", "run_at", "key_expires_in", "on_failed_key"),
 )
 STORED_FIELDS = tuple(name for name in Envelope.model_fields if name not in _FIELDS_WITHOUT_COLUMN)
 JSON_FIELDS = ("constructor_args", "retry", "tags", "meta")
@@ -72,8 +72,6 @@ def to_stored_fields(envelope: Envelope) -> dict[str, Any]:
         seconds = fields[name]
         if seconds is not None and not 0 <= seconds <= _MAX_SECONDS:
             raise InvalidOption(f"{name} must be a number of seconds between 0 and 100 years.")
-    if envelope.delay and envelope.expires_in is not None and envelope.delay >= envelope.expires_in:
-        raise InvalidOption("The run would expire before its delay has elapsed. Increase expires_in.")
     for name in JSON_FIELDS:
         row[name] = encode(row[name], what=name, limit=LIMITS.payload) if row[name] else None
     # The dispatch has already validated the payload, but middleware may have changed it in place.

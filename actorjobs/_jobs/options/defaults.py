@@ -20,6 +20,7 @@ class JobDefaults:
     """Default options for the jobs of a runtime.
 
     A default applies only if neither the job nor the dispatch sets that option.
+    `retry` and `timeout` come from the worker's runtime, and the others from the sender's.
     Durations are seconds or a `timedelta`. An invalid value raises `InvalidOption`. See
     `JobOptions` for the ranges.
 
@@ -58,6 +59,7 @@ def explicit_options(defaults: JobDefaults) -> dict[str, Any]:
 def apply_defaults(defaults: JobDefaults, envelope: Envelope) -> Envelope:
     """Return the envelope with defaults for the options that its job and dispatch omit."""
     values = envelope_fields(explicit_options(defaults))
+    values.pop("timeout", None)  # The worker applies its own default.
     missing = {name: value for name, value in values.items() if name not in envelope.model_fields_set}
     if defaults.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
         missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=defaults.trace))

@@ -268,8 +268,10 @@ class _SharedOptions(TypedDict, total=False):
     In a durable handler, the limit applies to each try of a step instead.
     """
     expires_in: Annotated[Duration | None, partial(seconds, positive=True)]
-    """The time limit for starting the run, measured from the dispatch.
+    """The time limit for starting the run.
 
+    It counts from the time set by `delay`, `run_at`, a schedule's jitter, or a
+    reschedule, and otherwise from the dispatch.
     A run that has not started in time finishes as `expired`. The maximum is 365 days.
     """
     retention: Annotated[Duration | None, partial(seconds, positive=True, high=_TEN_YEARS)]
@@ -396,8 +398,8 @@ class EnvelopeOptions(_SharedOptions, total=False):
     key_expires_in: Annotated[Duration | None, partial(seconds, positive=True, high=_TEN_YEARS)]
     """The lifetime of `idempotency_key`, measured from the dispatch.
 
-    By default, the key is valid for as long as its run is kept. The maximum is 10
-    years.
+    The run is retained until then, regardless of `retention`. By default, the key is
+    valid for as long as its run is kept. The maximum is 10 years.
     """
     on_failed_key: Annotated[FailedKey | None, partial(check_choice, choices=FailedKey)]
     """The behavior when the key's run is dead-lettered, canceled, or expired.

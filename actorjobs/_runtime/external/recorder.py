@@ -163,8 +163,6 @@ class JobRecorder:
                 payload, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION
-        if definition is None and producer_options is None:
-            fields["max_attempts"] = 1  # The job's retry policy is unknown, and may forbid retries.
         if not is_valid:
             # Make the run due now, so that its first attempt dead-letters it. Uniqueness
             # would fail on this payload, and `run_at` defers the limit keys to the claim.
@@ -191,13 +189,17 @@ class JobRecorder:
     def _deduct_age(self, envelope: Envelope, message: JobMessage) -> Envelope:
         """Make the delay and the expiry count from the time of publication, if known."""
         published_at = message.read_time("actorjobs-published-at")
-        if published_at is None:
+        if published_at is None or envelope.run_at is not None:
             return envelope
         if self._registry.defaults is not None:
             envelope = apply_defaults(self._registry.defaults, envelope)
         age = max((self._clock.now() - published_at).total_seconds(), 0.0)
-        durations = {"delay": envelope.delay, "expires_in": envelope.expires_in}
-        remaining = {name: max(seconds - age, 0.0) for name, seconds in durations.items() if seconds is not None}
+        remaining: dict[str, float] = {}
+        if envelope.delay is not None:
+            remaining["delay"] = max(envelope.delay - age, 0.0)
+        if envelope.expires_in is not None:
+            overdue = max(age - (envelope.delay or 0.0), 0.0)
+            remaining["expires_in"] = max(envelope.expires_in - overdue, 0.0)
         return envelope.model_copy(update=remaining) if remaining else envelope
 
 

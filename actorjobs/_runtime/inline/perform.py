@@ -97,7 +97,7 @@ async def perform_inline(
     Raises:
         PayloadInvalid: The payload is invalid.
         ResultInvalid: The result is invalid.
-        AttemptTimedOut: The handler exceeded the envelope's timeout.
+        AttemptTimedOut: The handler exceeded its timeout.
         IgnoredCancellation: The handler kept running after its timeout.
     """
     journal = MemoryJournal(lambda run_id: dispatcher.runs.wait(run_id, None))
@@ -137,7 +137,8 @@ async def call_inline(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
     )
     task = start_task(work, name=envelope.id, context=variables)
-    timed_out = not (await _wait(task, definition, None if definition.is_durable else envelope.timeout))[0]
+    timeout = definition.timeout_for(envelope)
+    timed_out = not (await _wait(task, definition, None if definition.is_durable else timeout))[0]
     if timed_out:
         ctx.cancel_reason = CancelReason.TIMEOUT
         if definition.is_async or not waits_for_thread:  # A worker lets a thread finish within the grace period.
@@ -149,7 +150,7 @@ async def call_inline(
         [outcome] = outcome.members
     if timed_out and isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
         codec.clear_frames(outcome)  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
-        return AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
+        return AttemptTimedOut(f"The attempt exceeded its timeout of {timeout:g} s.")
     return outcome
 
 
@@ -184,7 +185,7 @@ def encode_constructor_args(envelope: Envelope) -> str | None:
 def build_context(
     definition: Definition, envelope: Envelope, app: Any, backend: LocalBackend, journal: MemoryJournal
 ) -> JobContext[Any]:
-    timeout = None if definition.is_durable else envelope.timeout
+    timeout = None if definition.is_durable else definition.timeout_for(envelope)
     deadline = None if timeout is None else datetime.now(UTC) + timedelta(seconds=timeout)
     ctx = (DurableContext if definition.is_durable else JobContext)(
         run_id=envelope.id,
@@ -192,7 +193,7 @@ def build_context(
         queue=envelope.queue,
         attempt=envelope.attempt + 1,
         failures=envelope.attempt,
-        max_attempts=envelope.max_attempts,
+        max_attempts=get_retry(definition, envelope).attempts,
         tenant=envelope.tenant,
         traceparent=envelope.traceparent or new_traceparent(),
         deadline=deadline,
@@ -206,7 +207,7 @@ def build_context(
         options = JournalOptions(
             definition,
             get_retry(definition, envelope),
-            envelope.timeout,
+            definition.timeout_for(envelope),
             payload=codec.encode(envelope.payload),
             constructor_args=encode_constructor_args(envelope),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy import Connection, case, literal, select
@@ -155,7 +155,7 @@ def find_future_due_times(connection: Connection, rows: Sequence[Row], now: date
 def reschedule(
     context: StoreContext, connection: Connection, rows: Sequence[Row], due: datetime, now: datetime, by: str | None
 ) -> dict[str, DuplicateRun]:
-    """Change the due time of waiting runs.
+    """Change the due time of waiting runs, and the expiry that counts from it.
 
     Returns:
         An error by run ID for each run that was not rescheduled, because another run
@@ -168,9 +168,13 @@ def reschedule(
     for row in rows:
         if row["id"] not in rejected:
             by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
+    expiry_start = min(due, BLOCKED_UNTIL - timedelta(days=1))  # A later expiry could overflow.
     for state, group in by_state.items():
         _change_all(connection, group, state=state.value, available_at=due, partition_key="", seq=runs.c.seq + 1)
         record_events(connection, build_events(group, "rescheduled", state, now, f"due {due.isoformat()}", by))
+        expiring = [row for row in group if row["expires_at"] is not None and row["expires_in"] is not None]
+        expiries = {row["id"]: {"expires_at": expiry_start + timedelta(seconds=row["expires_in"])} for row in expiring}
+        update_runs(connection, expiries)
     return rejected
 
 

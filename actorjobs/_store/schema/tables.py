@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0006"
+HEAD = "0007"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -247,6 +247,8 @@ runs = Table(
     Column("first_version", Integer),
     Column("former_relations", JsonText),  # What a superseded run gets back if its successor is withdrawn.
     Column("root_traceparent", Traceparent),  # The span of the latest attempt that started a trace.
+    Column("attempt_timeout", Double),  # The timeout of the latest attempt. `timeout` is only the dispatch's override.
+    Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.
 )
 
 

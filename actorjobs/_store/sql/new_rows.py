@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partitions import parse_order_key
-from actorjobs._model.run import Envelope, ReceivedEnvelope
+from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -50,8 +50,8 @@ They are in the same order as the values in `Envelopes.entries`.
 """
 
 _TIMING_TYPES: Mapping[str, Any] = {
-    **dict.fromkeys(("now", "run_at"), UtcDateTime),
-    **dict.fromkeys(("delay", "expires_in", "key_expires_in"), Double),
+    **dict.fromkeys(("now", "run_at", "expires_from"), UtcDateTime),
+    **dict.fromkeys(("delay", "key_expires_in"), Double),
 }
 
 _insert_seq = count()
@@ -134,9 +134,12 @@ def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime],
     """
     envelope, row = new
     due = now + timedelta(seconds=envelope.delay) if envelope.delay else now
+    expires_at = None
+    if envelope.expires_in is not None:
+        start = get_expiry_start(envelope) or due
+        expires_at = to_database(start + timedelta(seconds=envelope.expires_in))
     if envelope.run_at is not None:
         due = max(due, envelope.run_at)
-    expires_in = envelope.expires_in
     key_expires_in = envelope.key_expires_in
     inserted_at = to_database(now)
     return {
@@ -145,9 +148,16 @@ def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime],
         "state": "scheduled" if due > now else "queued",
         "inserted_at": inserted_at,
         "available_at": inserted_at if due is now else to_database(due),
-        "expires_at": None if expires_in is None else to_database(now + timedelta(seconds=expires_in)),
+        "expires_at": expires_at,
         "key_expires_at": None if key_expires_in is None else to_database(now + timedelta(seconds=key_expires_in)),
     }
+
+
+def get_expiry_start(envelope: Envelope) -> datetime | None:
+    """Return `run_at` if `expires_in` counts from it, instead of from the end of any delay."""
+    if envelope.expires_in is None or envelope.run_at is None or envelope.run_at == BLOCKED_UNTIL:
+        return None
+    return envelope.run_at.astimezone(UTC)
 
 
 def present_values(namespace: str, new: NewRun) -> dict[str, Any]:
@@ -158,7 +168,7 @@ def present_values(namespace: str, new: NewRun) -> dict[str, Any]:
         "namespace": namespace,
         "delay": envelope.delay or None,
         "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
-        "expires_in": envelope.expires_in,
+        "expires_from": get_expiry_start(envelope),
         "key_expires_in": envelope.key_expires_in,
     }
     return {name: value for name, value in values.items() if value is not None}
@@ -180,15 +190,17 @@ def build_single_insert(names: Sequence[str], table: str, *, now: str, seconds: 
     if "now" in names:
         now = timestamp.format(":now")
     due = f"{now} + {seconds.format(':delay')}" if "delay" in names else now
+    expiry_start = timestamp.format(":expires_from") if "expires_from" in names else due
     if "run_at" in names:
         due = f"GREATEST({due}, {timestamp.format(':run_at')})"
     values = {name: f":{name}" for name in names if name in runs.c}
     values["state"] = "'queued'" if due == now else f"CASE WHEN {due} > {now} THEN 'scheduled' ELSE 'queued' END"
     values["inserted_at"] = now
     values["available_at"] = due
-    for column, name in (("expires_at", "expires_in"), ("key_expires_at", "key_expires_in")):
-        if name in names:
-            values[column] = f"{now} + {seconds.format(f':{name}')}"
+    if "expires_in" in names:
+        values["expires_at"] = f"{expiry_start} + {seconds.format(':expires_in')}"
+    if "key_expires_in" in names:
+        values["key_expires_at"] = f"{now} + {seconds.format(':key_expires_in')}"
     table = table.replace(":", r"\:")  # Otherwise, `text` would read a colon as the start of a parameter.
     return f"INSERT INTO {table} ({', '.join(values)}) SELECT {', '.join(values.values())}"
 

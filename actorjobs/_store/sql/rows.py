@@ -260,6 +260,8 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "delay": decision.delay,
         "failures": decision.failures,
         "lost_attempts": decision.lost_attempts,
+        "max_attempts": claim.max_attempts,
+        "attempt_timeout": claim.attempt_timeout,
         "reason": decision.reason,
         "result": settlement.result,
         "error": None if error is None else encode_error(error),
@@ -376,6 +378,8 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str 
     elif state is RunState.RUNNING:
         values["attempted_at"] = row["claimed_at"]
     values["tenant"] = row["tenant"] or None
+    if row["timeout"] is None:
+        values["timeout"] = row["attempt_timeout"]
     values["constructor_args"] = values["constructor_args"] or {}
     values["meta"] = values["meta"] or {}
     values["tags"] = tuple([tag for tag in values["tags"] or () if isinstance(tag, str)])
@@ -456,7 +460,16 @@ def current_attempt(run: Run) -> Attempt:
     )
 
 
-_NOT_REPLAYED = {"id", "attempt", "partition_key", "batch", "idempotency_key", "deduplication_key", "replay_of"}
+_NOT_REPLAYED = {
+    "id",
+    "attempt",
+    "expires_in",
+    "partition_key",
+    "batch",
+    "idempotency_key",
+    "deduplication_key",
+    "replay_of",
+}
 _REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _NOT_REPLAYED]
 
 
@@ -476,6 +489,7 @@ def row_to_envelope(row: Row) -> Envelope:
         )
     values = {name: getattr(run, name) if name in _RUN_FIELDS else row[name] for name in _REPLAYED}
     values |= {"constructor_args": dict(run.constructor_args), "meta": dict(run.meta), "retry": from_json(row["retry"])}
+    values["timeout"] = row["timeout"]  # Only an override is replayed.
     return Envelope(**values, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
 
 

@@ -138,7 +138,7 @@ async def test_headers_schedule_the_run(broker: Broker) -> None:
     assert {run.state for run in runs} == {aj.RunState.SCHEDULED}
     assert [run.available_at for run in runs if run.payload == {"text": "run-at"}] == [FUTURE] * len(times)
     delayed = [(run.available_at - run.inserted_at, run.expires_at - run.inserted_at) for run in runs if run.expires_at]
-    assert delayed == [(timedelta(hours=1), timedelta(hours=2))] * len(delays)
+    assert delayed == [(timedelta(hours=1), timedelta(hours=3))] * len(delays)
     assert await broker.depth(broker.work) == 0
 
 
@@ -151,6 +151,17 @@ async def test_delay_and_expiry_count_from_the_time_of_publication(broker: Broke
         runs = await wait_until_finished(worker, 2)
     states = {run.idempotency_key: run.state for run in runs}
     assert states == {"actorjobs-delay": aj.RunState.SUCCEEDED, "actorjobs-expires-in": aj.RunState.EXPIRED}
+
+
+async def test_time_in_rabbitmq_counts_once(broker: Broker) -> None:
+    published_at = datetime.now(UTC) - timedelta(hours=2)
+    due = published_at + timedelta(hours=1)
+    headers = {"actorjobs-expires-in": 7200, "actorjobs-published-at": published_at.isoformat()}
+    async with broker.runtime() as worker:
+        for timing in ({"actorjobs-delay": 3600}, {"actorjobs-run-at": due.isoformat()}):
+            await broker.publish(ECHO, {"text": "a"}, headers=headers | timing)
+        runs = await wait_until_finished(worker, 2)
+    assert [round((run.expires_at - due) / timedelta(hours=1)) for run in runs] == [2, 2]
 
 
 @pytest.mark.parametrize("text", ["a", "fail"])

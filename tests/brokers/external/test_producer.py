@@ -139,7 +139,7 @@ async def test_options_match_those_of_a_direct_dispatch(broker: Broker, producer
     assert run.available_at == datetime(2100, 1, 1, microsecond=5, tzinfo=UTC)
 
 
-async def test_delay_and_expiry_count_from_the_dispatch(broker: Broker, producer: aj.Producer) -> None:
+async def test_delay_counts_from_the_dispatch_and_expiry_from_its_end(broker: Broker, producer: aj.Producer) -> None:
     await echo.options(delay=3600, expires_in=7200).dispatch("a")
     dispatched_by = datetime.now(UTC)
     await asyncio.sleep(0.1)
@@ -149,7 +149,7 @@ async def test_delay_and_expiry_count_from_the_dispatch(broker: Broker, producer
     assert run.expires_at is not None
     deducted = timedelta(hours=1) - (run.available_at - run.inserted_at)
     assert started_at - dispatched_by <= deducted < timedelta(hours=1)
-    assert (run.expires_at - run.available_at).total_seconds() == pytest.approx(3600, abs=0.01)
+    assert (run.expires_at - run.available_at).total_seconds() == pytest.approx(7200, abs=0.01)
 
 
 async def test_middleware_changes_or_rejects_a_dispatch(broker: Broker) -> None:

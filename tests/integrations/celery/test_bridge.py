@@ -19,7 +19,7 @@ from actorjobs.integrations.celery._transport.consumer import BridgeConsumer
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import TIMEOUT_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 UUID_TEXT = "7d6b9a8e-3c2b-4e0e-9b0a-6f7a0f6b7c11"
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -80,6 +80,19 @@ async def test_arguments_become_the_payload(shop: Shop, sqlite_url: str) -> None
         "compressed": 23,
     }
     assert runs[sent["typed"]].job == "orders:charge"
+
+
+async def test_expires_is_an_absolute_time(shop: Shop, sqlite_url: str) -> None:
+    sent = await shop.produce("""
+        sent["later"] = add.apply_async((1,), countdown=3600, expires=3 * 3600)
+        sent["never"] = add.apply_async((1,), countdown=3600, expires=1800)
+    """)
+    async with bridged(shop, sqlite_url) as runtime:
+        runs = await wait_for_finished(runtime, 1)
+        await becomes(lambda: runtime.runs.list(state="scheduled"))
+        [later] = await runtime.runs.list(state="scheduled")
+    assert runs[sent["never"]].state == "expired"
+    assert round((later.expires_at - later.available_at) / timedelta(hours=1)) == 2
 
 
 async def test_options_and_headers_are_preserved(shop: Shop, sqlite_url: str) -> None:

@@ -259,11 +259,11 @@ class Accepting(StoreFixtures):
             run = await store.runs.get(id)
             assert (run.state, run.available_at) == (RunState.QUEUED, run.inserted_at)
 
-    async def test_expiry_counts_from_acceptance(self, store: Store, travel: Travel) -> None:
+    async def test_expiry_counts_from_the_end_of_the_delay(self, store: Store, travel: Travel) -> None:
         await travel(5)
         [new] = await accepted(store, envelope(expires_in=2.5, delay=1))
         run = await store.runs.get(new)
-        assert run.expires_at == later(run.inserted_at, 2.5)
+        assert run.expires_at == later(run.inserted_at, 3.5)
 
     # Stored values
 
@@ -316,7 +316,7 @@ class Accepting(StoreFixtures):
             timeout=12.5,
             inserted_at=run.inserted_at,
             available_at=later(run.inserted_at, 10),
-            expires_at=later(run.inserted_at, 100),
+            expires_at=later(run.available_at, 100),
             claimed_at=None,
             attempted_at=None,
             completed_at=None,

@@ -88,7 +88,7 @@ class Managing(StoreFixtures):
                 await travel(3600)
                 assert len(await take(store, "worker-2", queue=run.queue)) == is_possible
             case Transition.EXPIRE:
-                await travel(3600)
+                await travel(7200)
                 assert await expire(store, 10) == ([run.id] if is_possible else [])
             case Transition.CANCEL:
                 await cancel_run(store, run.id, "no longer", "ann")

@@ -52,6 +52,8 @@ class Sweeping(StoreFixtures):
         self, store: Store, travel: Travel, clock: Clock, state: RunState
     ) -> None:
         run = await brought_to(store, state, expires_in=3600)
+        if state is RunState.SCHEDULED:
+            await travel((run.available_at - clock.now()).total_seconds())
         assert await expire(store, 10) == []
         await travel(3599.999_999)
         assert await expire(store, 10) == []

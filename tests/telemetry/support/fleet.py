@@ -36,7 +36,7 @@ async def feed(ctx: aj.JobContext, n: int) -> None:
     await mail.options(idempotency_key=f"mail-{n // 2}").dispatch(n // 2)
     await bad.dispatch(n)
     await report.dispatch(n)
-    await report.options(run_at=datetime.now(UTC) + timedelta(hours=1), expires_in=0.5).dispatch(n)
+    await report.options(run_at=datetime.now(UTC) - timedelta(hours=1), expires_in=0.5).dispatch(n)
     await feed.options(delay=0.2).dispatch(n + 1)
 
 

@@ -131,7 +131,7 @@ def test_envelope_includes_declared_options() -> None:
         "emails",
         {"email": "a", "title": "hello"},
     )
-    assert (envelope.max_attempts, envelope.timeout, envelope.tags) == (3, 30, ("mail",))
+    assert (envelope.max_attempts, envelope.timeout, envelope.tags) == (3, None, ("mail",))
     assert envelope.script == f"{__name__}:welcome"
     assert (envelope.priority, envelope.retry, envelope.parent, envelope.tenant) == (4, None, None, None)
     assert (envelope.delay, envelope.run_at, envelope.meta, envelope.constructor_args) == (None, None, {}, {})
@@ -419,9 +419,9 @@ async def test_a_handle_from_a_dispatch_stays_with_its_runtime(recorder: Recorde
 def test_defaults_apply_only_to_unset_options() -> None:
     defaults = JobDefaults(retry=Retry(9), timeout=timedelta(minutes=1), expires_in=5, retention=6, tags=["d"])
     bare = apply_defaults(defaults, export.envelope(1))
-    assert (bare.max_attempts, bare.timeout, bare.expires_in, bare.retention, bare.tags) == (9, 60, 5, 6, ("d",))
+    assert (bare.max_attempts, bare.timeout, bare.expires_in, bare.retention, bare.tags) == (9, None, 5, 6, ("d",))
     full = apply_defaults(defaults, welcome.envelope(Welcome(email="a"), expires_in=77))
-    assert (full.max_attempts, full.timeout, full.expires_in, full.retention, full.tags) == (3, 30, 77, 6, ("mail",))
+    assert (full.max_attempts, full.timeout, full.expires_in, full.retention, full.tags) == (3, None, 77, 6, ("mail",))
     assert apply_defaults(defaults, export.options(retry=Retry(2)).envelope(1)).max_attempts == 2
 
 

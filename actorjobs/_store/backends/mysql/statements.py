@@ -158,11 +158,13 @@ UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     actor varchar(160) {UTF8} PATH '$.actor',
     span_id varchar(16) PATH '$.span_id', trace_id varchar(32) PATH '$.trace_id',
     root_traceparent varchar(55) PATH '$.root_traceparent',
+    max_attempts int PATH '$.max_attempts', attempt_timeout double PATH '$.attempt_timeout',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = {_TO_BYTES.format("d.run_id")}
 SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
   r.result = coalesce(%s, d.result), r.actor = d.actor, r.span_id = UNHEX(d.span_id), r.trace_id = UNHEX(d.trace_id),
   r.root_traceparent = {_TO_BYTES.format("d.root_traceparent")},
+  r.max_attempts = d.max_attempts, r.attempt_timeout = d.attempt_timeout,
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished,

@@ -67,6 +67,7 @@ from actorjobs._store.sql.new_rows import (
     NewRun,
     bind_types,
     build_single_insert,
+    get_expiry_start,
     present_values,
 )
 from actorjobs._store.sql.rows import (
@@ -195,11 +196,12 @@ def _encode_rows(rows: Sequence[dict[str, Any]], column: str) -> dict[str, Any]:
 _ADD = f"""
 WITH d AS MATERIALIZED (
   SELECT d.*, t.now, greatest(t.now + coalesce(d.delay, 0) * interval '1 second', d.run_at) AS due,
-    t.now + d.expires_in * interval '1 second' AS expires_at,
+    coalesce(d.expires_from, t.now + coalesce(d.delay, 0) * interval '1 second')
+      + d.expires_in * interval '1 second' AS expires_at,
     t.now + d.key_expires_in * interval '1 second' AS key_expires_at,
     d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
   FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS d
-    ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8,
+    ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_from timestamptz,
     key_expires_in float8, period float8, large_index int),
     (SELECT {{now}} AS now) t)
 INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))}, namespace)
@@ -368,7 +370,7 @@ d AS MATERIALIZED (
     AS d (run_id uuid, attempt int, owner text, outcome text,
     state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
     actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool,
-    root_traceparent text, log text, large_index int)),
+    root_traceparent text, max_attempts int, attempt_timeout float8, log text, large_index int)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
@@ -385,6 +387,7 @@ settled AS (
     span_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "span_id", attempts)} END,
     trace_id = CASE WHEN {_IS_IN_RUN_ROW} THEN {_from_text("l", "trace_id", attempts)} END,
     root_traceparent = {_from_text("l", "root_traceparent")},
+    max_attempts = l.max_attempts, attempt_timeout = l.attempt_timeout,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
     available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
@@ -524,7 +527,7 @@ class PostgresDialect(Dialect):
             timing = {
                 "delay": envelope.delay,
                 "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
-                "expires_in": envelope.expires_in,
+                "expires_from": get_expiry_start(envelope),
                 "key_expires_in": envelope.key_expires_in,
                 "period": None if "." in (row["unique_digest"] or "") else (envelope.unique or {}).get("period"),
             }

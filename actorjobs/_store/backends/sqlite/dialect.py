@@ -120,7 +120,7 @@ UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = 
   reason = CASE WHEN {KEEPS_REASON_SQL.format(state=":state")} THEN reason ELSE :reason END,
   error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '',
   seq = seq + 1 - :is_finished, actor = :actor, span_id = :span_id, trace_id = :trace_id,
-  root_traceparent = :root_traceparent,
+  root_traceparent = :root_traceparent, max_attempts = :max_attempts, attempt_timeout = :attempt_timeout,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
   unique_digest = {settled_digest_sql(_ID_TEXT, state=":state", is_finished=":is_finished")}

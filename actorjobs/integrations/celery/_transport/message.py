@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, Final, cast
 
@@ -192,15 +192,17 @@ def _dispatch_options(celery_options: Mapping[str, Any], priority: int) -> dict[
     if celery_options.get("eta"):
         options["run_at"] = parse_datetime(celery_options["eta"])
     if expires := celery_options.get("expires"):
-        remaining = (
-            expires
-            if isinstance(expires, int | float)
-            else (parse_datetime(expires) - datetime.now(UTC)).total_seconds()
-        )
-        # A run's expiry is capped at one year, which could fall before its ETA.
-        if remaining <= MAX_DURATION or "run_at" not in options:
-            remaining = min(remaining, MAX_DURATION)
-            options["expires_in"] = max(remaining, 0.001)  # An expired message still becomes a run, which then expires.
+        now = datetime.now(UTC)
+        remaining = expires if isinstance(expires, int | float) else (parse_datetime(expires) - now).total_seconds()
+        # Celery's expiry is an absolute time, but `expires_in` counts from `run_at`.
+        window = remaining - (options.get("run_at", now) - now).total_seconds()
+        if "run_at" not in options:
+            # An expired message still becomes a run, which then expires.
+            options["expires_in"] = min(max(window, 0.001), MAX_DURATION)
+        elif window <= 0:  # It expires before its ETA, so it must never start.
+            options |= {"run_at": now - timedelta(days=1), "expires_in": 1}
+        elif window <= MAX_DURATION:
+            options["expires_in"] = window
     return options
 
 
