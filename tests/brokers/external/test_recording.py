@@ -73,7 +73,7 @@ async def test_payload_of_an_unknown_job_keeps_its_aliased_fields(broker: Broker
         assert (await worker.runs.get(run.id)).attempt == 0
     async with broker.runtime(cleanup, store=any_url) as worker:
         finished = await worker.runs.wait(run.id, timeout=TIMEOUT_SECONDS)
-        assert (finished.result, finished.max_attempts) == (True, 1)
+        assert (finished.result, finished.max_attempts) == (True, 5)
         assert await (await worker.runs.replay(run.id)).result(timeout=TIMEOUT_SECONDS) is True
 
 
