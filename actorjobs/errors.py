@@ -457,7 +457,7 @@ class RunCanceled(_Picklable):
     """The outcome of the durable operation at which a run's cancellation arrived.
 
     Each branch of the handler receives it once. Later operations work normally, so
-    `except` and `finally` blocks can run compensating steps. If it propagates out of the
+    `except` and `finally` blocks can call `ctx.compensate`. If it propagates out of the
     handler, the run is canceled. It derives from `BaseException`, so `except Exception`
     does not catch it.
 

@@ -668,15 +668,15 @@ class Runs:
         due time that is still in the future.
 
         A durable run keeps its journal, and repeats the step or wait that ended it. If
-        the run has started to compensate, a retry only finishes the compensation. After
-        that, use `replay`.
+        the run has started to compensate, a retry cannot repeat an earlier operation. Use
+        `replay` to start over.
 
         Args:
             run_id: The ID of the run.
             reason: An explanation to record with the change.
             from_step: The step to restart from. That step and all later steps are
                 executed again.
-            force: Whether to retry from `from_step` even though the run may have
+            force: Whether to retry from `from_step` even though the run has
                 compensated. You assert that nothing before that step was undone. The
                 repeated steps keep their idempotency keys. Requires `from_step`.
 
@@ -909,7 +909,7 @@ class Runs:
         Raises:
             RunNotFound: The run does not exist.
             RunStateConflict: The run is running, another run may still read its outcome,
-                or it has an idempotency key and has been replayed or may have compensated.
+                or it has an idempotency key and has been replayed or has compensated.
             PolicyDenied: The policy denies the `delete` action.
         """
         run = await self._store.runs.get(run_id)

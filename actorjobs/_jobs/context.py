@@ -62,7 +62,7 @@ A = ParamSpec("A")
 _LOGGER = logging.getLogger(JOB_LOGGER)
 DURABLE_METHODS = {
     *(name + suffix for name in ("step", "sleep", "wait_for", "wait_any", "now") for suffix in ("", "_sync")),
-    *("gather", "branches", "options", "scope", "uuid", "record_step_in"),
+    *("compensate", "compensate_sync", "gather", "branches", "options", "scope", "uuid", "record_step_in"),
 }
 
 

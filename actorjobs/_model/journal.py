@@ -5,8 +5,7 @@ A journal maps names to outcomes. docs/jobs/durable-steps.md has the rules.
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -31,12 +30,14 @@ class StepKind(StrEnum):
 
     Attributes:
         STEP: A call of `ctx.step` or `ctx.now`.
+        COMPENSATION: A call of `ctx.compensate`.
         DISPATCH: A call of `ctx.dispatch` with a name.
         SLEEP: A call of `ctx.sleep`.
         WAIT: A call of `ctx.wait_for` or `ctx.wait_any`.
     """
 
     STEP = "step"
+    COMPENSATION = "compensation"
     DISPATCH = "dispatch"
     SLEEP = "sleep"
     WAIT = "wait"
@@ -58,7 +59,8 @@ class StepState(StrEnum):
     CANCELED = "canceled"
 
 
-STEP_KINDS = (StepKind.STEP, StepKind.DISPATCH)
+UNSUCCESSFUL = (StepState.FAILED.value, StepState.CANCELED.value)
+STEP_KINDS = (StepKind.STEP, StepKind.COMPENSATION, StepKind.DISPATCH)
 """The kinds of operations that have effects."""
 
 
@@ -66,38 +68,15 @@ class Role(StrEnum):
     """The part that a journal entry plays in the failure of its run. Most entries have none.
 
     Attributes:
-        COMPENSATING: The step started while the handler was handling an error.
-        STALLED: The compensating step failed, which ended the handler.
-        COMPENSATED: The step belongs to a compensation that has finished.
-        ABANDONED: The step belongs to a compensation that the handler did not complete,
-            and that a retry would not complete either.
-        HANDLED: The step responded to an error that did not end the handler. It may be a
-            fallback or a compensation, so the run must pass through it again to continue.
         RAISED: The entry's failure or timeout ended the handler, so a retry repeats it.
-        REJECTED: The step's result ended the handler, as an agent's invalid output does.
-        UNCLEAR: The handler ended after steps that may or may not have compensated.
+        AFTER_FAILURE: The entry follows such a failure, so a retry may never reach it.
+        REJECTED: The entry would end a retry too. It is a step with an unusable result,
+            such as an agent's invalid output, or a compensation that the handler bypassed.
     """
 
-    COMPENSATING = "compensating"
-    STALLED = "stalled"
-    COMPENSATED = "compensated"
-    ABANDONED = "abandoned"
-    HANDLED = "handled"
     RAISED = "raised"
+    AFTER_FAILURE = "after_failure"
     REJECTED = "rejected"
-    UNCLEAR = "unclear"
-
-
-COMPENSATION_ROLES = frozenset({Role.COMPENSATING, Role.STALLED, Role.COMPENSATED, Role.ABANDONED})
-RESPONSE_ROLES = COMPENSATION_ROLES | {Role.HANDLED}
-"""The roles of the steps that responded to an error, and so may have undone earlier steps."""
-
-FORCE_ADVICE = (
-    "If you have verified that nothing before a step was undone, you can force a retry from that step "
-    "(--from-step with --force). The repeated steps keep their idempotency keys."
-)
-"""The override is not formatted as a command, because it is unsafe to run unchecked."""
-_NEW_KEY_ADVICE = "To start over, dispatch the job with a new idempotency key."
 
 
 class MessageState(StrEnum):
@@ -136,6 +115,10 @@ class Entry(NamedTuple):
     due_at: datetime | None = None
     started_at: datetime | None = None
     role: str | None = None
+
+    @property
+    def is_compensation(self) -> bool:
+        return self.kind == StepKind.COMPENSATION
 
 
 class Wait(NamedTuple):
@@ -188,7 +171,7 @@ class Snapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepRecord:
-    """One entry in the journal of a durable run: a step, dispatch, sleep, or wait.
+    """One entry in the journal of a durable run: a step of any kind, a sleep, or a wait.
 
     Values are not redacted.
 
@@ -355,112 +338,6 @@ def step_digest(idempotency_key: str, step: str) -> str:
     `idempotency_key` is the run's `ctx.idempotency_key`, which differs by generation.
     """
     return sha256(f"{idempotency_key}/{step}".encode()).hexdigest()[:24]
-
-
-class Recovery(NamedTuple):
-    """The ways in which an operator may recover a run.
-
-    Attributes:
-        advice: The reason for any restriction, and what to do instead.
-        can_retry: Whether the run may be retried without `from_step`.
-        can_replay: Whether a new run may repeat the run.
-        starts_over: Whether that new run needs an empty journal and new idempotency keys.
-        from_steps: The steps that a retry may start from, or `None` for all of them.
-    """
-
-    advice: str = ""
-    can_retry: bool = True
-    can_replay: bool = True
-    starts_over: bool = False
-    from_steps: frozenset[str] | None = None
-
-    def allows_retry(self, from_step: str | None = None) -> bool:
-        return self.can_retry if from_step is None else self.from_steps is None or from_step in self.from_steps
-
-
-def decide_recovery(
-    entries: Sequence[Entry],
-    *,
-    failed_run: str | None = None,
-    failed_compensation: str | None = None,
-    descendant: str | None = None,
-    ancestor: str | None = None,
-) -> Recovery:
-    """Decide how a run may be retried or replayed.
-
-    Args:
-        entries: The run's entries that have a role, in order.
-        failed_run: An awaited run that caused the run's failure and has not recovered.
-        failed_compensation: A run that the compensation dispatched, and that has failed.
-        descendant: A run that may have compensated, and whose keys derive from the run's.
-        ancestor: An ancestor that may have undone the steps that the run relies on.
-
-    Returns:
-        The permitted actions, with advice if there is any restriction.
-    """
-    recovery = _decide_from_roles(entries)
-    if failed_compensation is not None and recovery.starts_over:
-        advice = (
-            f"Its compensation is incomplete, because run {failed_compensation} has not succeeded. Recover that run. "
-            f"If it cannot succeed, undo the remaining effects yourself. {_NEW_KEY_ADVICE}"
-        )
-        return recovery._replace(advice=advice, can_replay=False)
-    if ancestor is not None and not any(entry.role in (Role.COMPENSATING, Role.STALLED) for entry in entries):
-        advice = (
-            f"Its ancestor, run {ancestor}, may have compensated for the steps that this run relies on. "
-            "Recover that run instead. If nothing was undone, you can also dispatch this job again."
-        )
-        return Recovery(advice, can_retry=False, can_replay=False, from_steps=recovery.from_steps or frozenset())
-    if descendant is not None and recovery.can_replay and not recovery.starts_over:
-        advice = f"Its descendant, run {descendant}, may have compensated, and a replay would reuse that run's keys."
-        recovery = recovery._replace(advice=f"{advice} {recovery.advice or 'Use `runs retry`.'}", can_replay=False)
-    if failed_run is not None and recovery.can_retry:
-        advice = (
-            f"A retry would only repeat the failure of run {failed_run}. Recover that run, and then retry this one. "
-            "If that run was deleted, retry this one from the step that dispatched it."
-        )
-        recovery = recovery._replace(advice=advice, can_retry=False)
-    return recovery
-
-
-def _decide_from_roles(entries: Sequence[Entry]) -> Recovery:
-    last = {entry.role: entry for entry in entries}
-    start_over = "`runs replay` starts over with new idempotency keys, and repeats even the steps that were not undone."
-    compensating = frozenset(entry.name for entry in entries if entry.role in COMPENSATION_ROLES)
-    if entry := last.get(Role.STALLED) or last.get(Role.COMPENSATING):
-        advice = (
-            f"Its compensation or fallback is unfinished at step {entry.name!r}. `runs retry` finishes it. If the step "
-            f"cannot succeed, undo the remaining effects yourself, and force-cancel the run to dismiss it. "
-            f"{FORCE_ADVICE}"
-        )
-        return Recovery(advice, can_replay=False, from_steps=compensating)
-    if entry := last.get(Role.ABANDONED):
-        entry = next((step for step in entries if step.name in compensating and step.state != StepState.DONE), entry)
-        advice = (
-            f"Its compensation may be incomplete at step {entry.name!r}. Undo any remaining effects yourself, or "
-            f"retry the run from that step if it has failed. After that, {start_over} {FORCE_ADVICE}"
-        )
-        return Recovery(advice, can_retry=False, starts_over=True, from_steps=compensating)
-    if entry := last.get(Role.COMPENSATED):
-        advice = f"It has compensated in step {entry.name!r}, so it cannot continue. {start_over} {FORCE_ADVICE}"
-        return Recovery(advice, can_retry=False, starts_over=True, from_steps=frozenset())
-    if entry := last.get(Role.UNCLEAR):
-        advice = (
-            f"Its handler responded to the outcome of {entry.name!r} with steps that may have undone earlier ones. "
-            f"{_NEW_KEY_ADVICE} If nothing was undone, force a retry from that step (--from-step with --force)."
-        )
-        return Recovery(advice, can_retry=entry.state == StepState.DONE, can_replay=False, from_steps=frozenset())
-    if entry := last.get(Role.REJECTED):
-        advice = (
-            f"A retry would only replay the rejected result of step {entry.name!r}. "
-            f"`runs retry --from-step {shlex.quote(entry.name)}` repeats that step and the steps after it."
-        )
-        return Recovery(advice, can_retry=False, can_replay=Role.HANDLED not in last)
-    if entry := last.get(Role.HANDLED):
-        retry = "`runs retry` continues after it." if Role.RAISED in last else "A retry must pass through it again."
-        advice = f"Step {entry.name!r} responded to an error, and may have undone earlier steps. {retry}"
-        return Recovery(f"{advice} {_NEW_KEY_ADVICE} {FORCE_ADVICE}", can_replay=False)
-    return Recovery()
 
 
 def with_outcome(entry: Entry, run: Mapping[Any, Any], cause: str | None) -> Entry:

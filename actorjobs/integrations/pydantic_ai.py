@@ -285,7 +285,7 @@ async def _perform(name: str, operation: Callable[[DurableContext[Any], str], Aw
     if run is None or run.ctx is not ctx:  # Other capabilities have hooks before and after `wrap_run`.
         async with borrow_branch(ctx, name) as group:
             return await group.run(start(number_use(ctx, f"{name}:outer")))
-    if run.cancellation is not None:  # A new branch would count as compensation, and so would not be canceled.
+    if run.cancellation is not None:  # A new branch would not receive the cancellation again.
         raise run.cancellation
     if name in run.running:
         get_journal(ctx).gate.reject(

@@ -15,7 +15,7 @@ from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._admin.operators.titles import JobLabels
 from actorjobs._admin.runs import MAX_PAGE_SIZE, UNIQUE_SUFFIX_LENGTH
 from actorjobs._brokers.backlog import fetch_backlog
-from actorjobs._model.journal import Recovery
+from actorjobs._model.recovery import Recovery
 from actorjobs._model.run import BatchInfo, Run
 from actorjobs._model.streams import StreamEntry
 from actorjobs._runtime.internals import get_session, get_store

@@ -98,7 +98,7 @@ async def test_suggested_replay_starts_a_compensated_run_over(make_runtime: Make
         try:
             return list(await ctx.gather(ctx.wait_for("hotel", int), ctx.wait_for("flight", int)))
         except aj.RunCanceled:
-            await ctx.step("refund", lambda: None)
+            await ctx.compensate("refund", lambda: None)
             raise
 
     async with make_runtime(book) as runtime:

@@ -106,6 +106,38 @@ def test_check_reports_mistakes_in_durable_handlers(shell: Shell, cli: Cli) -> N
     assert (violation["path"].endswith("looping.py"), violation["line"]) == (True, 6)
 
 
+REFUNDING = """\
+import actorjobs as aj
+
+async def undo(ctx):
+    await ctx.dispatch("undo", ship)  # Reported
+
+@aj.job("orders:ship")
+async def ship(ctx: aj.DurableContext) -> None:
+    try:
+        await ctx.step("ship", print)
+    except aj.StepFailed:
+        await ctx.step("fallback", print)
+    except aj.RunCanceled:
+        await ctx.compensate("refund", print)
+        await ctx.options(shield=True).step("alert", print)
+        await ctx.step("log", print)  # actorjobs: ignore
+        await ctx.options(shield=False).step("release", print)  # Reported
+        await undo(ctx)
+        raise
+
+runtime = aj.Runtime(jobs=[ship])
+"""
+
+
+def test_check_warns_about_possible_undeclared_compensations(shell: Shell, cli: Cli) -> None:
+    (shell.directory / "refunding.py").write_text(REFUNDING, encoding="utf-8")
+    status, _, errors = cli("check", "refunding:runtime")
+    assert status == 0
+    for number, line in enumerate(REFUNDING.splitlines(), start=1):
+        assert (f"refunding.py:{number}: A plain step" in errors) == line.endswith("# Reported")
+
+
 def test_check_reports_invalid_app_and_store(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert cli("check", "nomodule:app")[0] == 2
     monkeypatch.setenv("ACTORJOBS_STORE_URL", "sqlite:////no/such/folder/x.db")

@@ -203,7 +203,7 @@ def crash_in_every_try(ctx: aj.DurableContext, log: str) -> str:
     try:
         ctx.options(retry=aj.Retry(2, aj.Fixed(0.01))).step_sync("render", render)
     except aj.StepFailed as error:
-        ctx.step_sync("refund", write, log, "refund")
+        ctx.compensate_sync("refund", write, log, "refund")
         return error.message if error.matches(aj.errors.ProcessDied) else ""
     return ""
 

@@ -54,7 +54,7 @@ async def test_cancellation_ends_the_current_wait_and_compensation_is_durable(ev
                 case _:
                     await ctx.step("ship", fail, Declined() if operation == "backoff" else aj.Snooze(DAY))
         except aj.RunCanceled:
-            await ctx.step("refund", flaky, "refund")
+            await ctx.compensate("refund", flaky, "refund")
             await ctx.sleep("settlement", 600)
             await ctx.dispatch("notify", note, "notify")
             raise
@@ -113,7 +113,7 @@ async def test_failed_compensation_dead_letters_the_run_and_retry_finishes_it(ev
         try:
             await ctx.sleep("pause", DAY)
         except aj.RunCanceled:
-            await ctx.step("refund", flaky, "refund", 3)
+            await ctx.compensate("refund", flaky, "refund", 3)
             raise
 
     job = define(handler)
@@ -138,7 +138,7 @@ async def test_every_branch_and_then_the_parent_compensates_once(every_url: str)
                 await ctx.wait_for(name, bool)
             except aj.RunCanceled:
                 await ctx.sleep(f"before undoing {name}", seconds * 60)
-                await ctx.step(f"undo {name}", do, f"undo {name}")
+                await ctx.compensate(f"undo {name}", do, f"undo {name}")
                 raise
 
         try:
@@ -212,7 +212,7 @@ async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -
             await ctx.step("check", do, "check", aj.Cancel("The order was withdrawn."))
         except aj.RunCanceled as canceled:
             await ctx.sleep("pause", 60)
-            await ctx.step("refund", do, canceled.reason)
+            await ctx.compensate("refund", do, canceled.reason)
             raise
 
     finished = await run_to_completion(sqlite_url, handler)
@@ -236,7 +236,7 @@ async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, o
         except aj.RunCanceled as canceled:
             elapsed = await ctx.now("end") - start
             await ctx.sleep("settlement", 60)
-            await ctx.step("refund", do, f"{elapsed.total_seconds():.0f} s: {canceled.reason}")
+            await ctx.compensate("refund", do, f"{elapsed.total_seconds():.0f} s: {canceled.reason}")
             raise
 
     finished = await run_to_completion(every_url, handler, deadline=5)

@@ -40,11 +40,23 @@ async def test_cancellation_does_not_skip_the_compensation_for_a_failure(sqlite_
         try:
             await ctx.step("ship", ship)
         except aj.StepFailed:
-            await ctx.step("refund", flaky, "refund")
+            await ctx.compensate("refund", flaky, "refund")
             raise
 
     await cancel_after(1, sqlite_url, handler)
     assert done == ["ship", "refund", "refund"]
+
+
+async def test_cancellation_stops_a_fallback(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("all", do, "all", aj.Fail("too many"))
+        except aj.StepFailed:
+            for recipient in ("ada", "grace"):
+                await ctx.step(recipient, do_slowly, recipient, 5)
+
+    finished = await cancel_after(1, sqlite_url, handler)
+    assert (finished.run.state, done) == ("canceled", ["all", "ada"])
 
 
 async def test_shielded_step_runs_before_the_cancellation_is_raised(sqlite_url: str) -> None:
@@ -88,7 +100,7 @@ async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str)
             try:
                 await ctx.sleep("payment", DAY)
             except aj.RunCanceled:
-                await ctx.step("refund", do, "refund", aj.Fail("declined"))
+                await ctx.compensate("refund", do, "refund", aj.Fail("declined"))
                 raise
 
         await ctx.gather(ctx.sleep("shipment", DAY), pay())
@@ -102,7 +114,7 @@ async def test_compensated_error_is_not_retried_when_it_is_wrapped(sqlite_url: s
         try:
             await flaky("between steps")
         except OSError as error:
-            await ctx.step("refund", do, "refund")
+            await ctx.compensate("refund", do, "refund")
             raise Declined from error
         await ctx.step("ship", do, "ship")
 
@@ -161,7 +173,7 @@ async def test_operation_that_an_error_has_discarded_does_not_prevent_compensati
         try:
             await ctx.gather(ctx.step("ship", do, "ship"), ctx.sleep("", DAY))
         except aj.InvalidOption:
-            await ctx.step("refund", do, "refund")
+            await ctx.compensate("refund", do, "refund")
             raise
 
     finished = await run_to_completion(sqlite_url, handler)
@@ -175,7 +187,7 @@ async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite
             try:
                 await ctx.sleep("payment", 600)
             except aj.RunCanceled:
-                await ctx.step("refund", flaky, "refund", 3)
+                await ctx.compensate("refund", flaky, "refund", 3)
                 raise
 
         async def ship() -> None:

@@ -25,7 +25,7 @@ async def subscription(ctx: aj.DurableContext, last: int, day: int = 1) -> int:
         await ctx.wait_for(await ctx.dispatch("invoice", invoice))
         await ctx.sleep("billing period", DAY)
     except aj.RunCanceled:
-        await ctx.step("refund", done.append, f"refund {day}")
+        await ctx.compensate("refund", done.append, f"refund {day}")
         raise
     if day < last:
         raise aj.ContinueAsNew(last, day=day + 1)

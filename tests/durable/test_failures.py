@@ -132,7 +132,7 @@ async def test_compensated_error_between_steps_is_not_retried(sqlite_url: str) -
             await flaky("between steps")
             await ctx.step("use", do, "use")
         finally:
-            await ctx.step("delete", do, "delete")
+            await ctx.compensate("delete", do, "delete")
 
     finished = await run_to_completion(sqlite_url, handler)
     assert (finished.run.state, done) == ("dead_lettered", ["create", "between steps", "delete"])
@@ -312,7 +312,7 @@ async def test_retry_gives_the_failed_step_all_of_its_tries(every_url: str) -> N
 
 
 @pytest.mark.slow
-async def test_retry_needs_force_if_other_steps_have_followed_the_failure(every_url: str) -> None:
+async def test_retry_repeats_a_failure_that_was_raised_after_other_steps(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
             await ctx.step("ship", flaky, "ship", 3)
@@ -327,10 +327,7 @@ async def test_retry_needs_force_if_other_steps_have_followed_the_failure(every_
         handle = await job.dispatch()
         await harness.advance(60)
         assert (await report(handle.id)).outcomes == ["failed"] * 3
-        for from_step in (None, "ship"):  # The step outside the `except` block could have been a refund.
-            with pytest.raises(aj.RunStateConflict, match="--from-step with --force"):
-                await harness.runtime.runs.retry(handle.id, from_step=from_step)
-        await harness.runtime.runs.retry(handle.id, from_step="ship", force=True)
+        await harness.runtime.runs.retry(handle.id)
         await harness.advance(60)
         assert ((await handle.run()).state, done.count("ship"), done.count("alert")) == ("succeeded", 4, 1)
 

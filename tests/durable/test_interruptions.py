@@ -51,7 +51,7 @@ async def test_handler_cannot_react_to_a_suspension(sqlite_url: str, reaction: s
             await ctx.sleep("pause", DAY)
         except BaseException:
             if reaction == "step":
-                await ctx.step("undo", do, "undo")
+                await ctx.compensate("undo", do, "undo")
             elif reaction == "dispatch":
                 await note.dispatch("undo")
             elif reaction == "raise":
@@ -93,7 +93,7 @@ async def test_first_step_that_was_cut_off_is_finished_and_compensated(every_url
         try:
             await ctx.step("ship", do, "ship")
         except aj.RunCanceled:
-            await ctx.step("refund", do, "refund")
+            await ctx.compensate("refund", do, "refund")
             raise
 
     job = define(handler)
@@ -238,7 +238,7 @@ async def test_cancellation_after_a_shutdown_finishes_only_a_step_that_was_cut_o
         try:
             await ctx.step("ship", do, "ship")
         except aj.RunCanceled:
-            await ctx.step("refund", do, "refund")
+            await ctx.compensate("refund", do, "refund")
             raise
 
     job = define(handler)

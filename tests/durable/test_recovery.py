@@ -46,7 +46,7 @@ async def saga(ctx: aj.DurableContext) -> None:
             raise KeyError("carrier")
         await ctx.step("ship", call, "ship")
     except Exception:
-        await ctx.step("refund", call, "refund")
+        await ctx.compensate("refund", call, "refund")
         raise
 
 
@@ -56,7 +56,7 @@ async def fallback(ctx: aj.DurableContext) -> None:
     try:
         await ctx.step("email", call, "email")
     except aj.StepFailed:
-        await ctx.step("text", call, "text")
+        await ctx.compensate("text", call, "text")
     if "bug" in down:
         raise KeyError("carrier")
     if "stop" not in down:
@@ -73,6 +73,10 @@ async def grandparent(ctx: aj.DurableContext) -> None:
     await ctx.wait_for(await ctx.dispatch("parent", parent))
 
 
+async def dispatch_pack(key: str | None) -> None:
+    await pack.options(idempotency_key=key).dispatch()
+
+
 @aj.job("recovery:best_effort", retry=ONCE)
 async def best_effort(ctx: aj.DurableContext, how: str) -> None:
     try:
@@ -80,9 +84,9 @@ async def best_effort(ctx: aj.DurableContext, how: str) -> None:
     except aj.StepFailed:
         if how == "step":
             with suppress(aj.StepFailed):
-                await ctx.step("undo", call, "pack")
+                await ctx.compensate("undo", call, "pack")
         else:
-            await ctx.dispatch("undo", pack.options(idempotency_key="7") if how == "keyed child" else pack)
+            await ctx.compensate("undo", dispatch_pack, "7" if how == "keyed child" else None)
         raise
 
 
@@ -158,22 +162,21 @@ async def test_unfinished_compensation_can_only_be_finished(harness: JobHarness,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["bug", "ship", "slow ship"])
-async def test_run_continues_only_through_its_fallback(harness: JobHarness, cause: str) -> None:
+async def test_run_continues_after_its_compensation(harness: JobHarness, cause: str) -> None:
     runs = harness.runtime.runs
     run = await perform(harness, fallback.dispatch(), "email", cause)
     await perform(harness, run.cancel(force=True))
-    for action in (runs.replay(run.id), runs.retry(run.id, from_step="email")):
-        with pytest.raises(aj.RunStateConflict, match="may have undone"):
-            await action
-    await perform(harness, runs.retry(run.id))
+    with pytest.raises(aj.RunStateConflict, match="has compensated"):
+        await runs.retry(run.id, from_step="email")
+    await perform(harness, runs.retry(run.id, from_step=None if cause == "ship" else "text"))
     assert done == ["charge", "text", "ship"]
 
 
 @pytest.mark.slow
-async def test_run_that_returned_after_a_possible_compensation_is_not_replayed(harness: JobHarness) -> None:
+async def test_replay_of_a_run_that_returned_after_a_compensation_starts_over(harness: JobHarness) -> None:
     run = await perform(harness, fallback.dispatch(), "email", "stop")
-    with pytest.raises(aj.RunStateConflict, match="may have undone"):
-        await harness.runtime.runs.replay(run.id)
+    await perform(harness, run.replay())
+    assert done == ["charge", "text", "charge", "email", "ship"]
 
 
 @pytest.mark.slow
@@ -254,14 +257,14 @@ async def test_ignored_failure_of_a_compensation_can_be_retried(harness: JobHarn
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ships", [True, False])
-async def test_resumed_run_bypasses_a_handled_step_only_by_force(sqlite_url: str, ships: bool) -> None:
+async def test_resumed_run_bypasses_a_compensation_only_by_force(sqlite_url: str, ships: bool) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
             await flaky("check")
             if ships:
                 await ctx.step("ship", do, "ship")
         except OSError:
-            await ctx.step("refund", do, "refund")
+            await ctx.compensate("refund", do, "refund")
         await ctx.sleep("survey", 4)
 
     job = define(handler)
@@ -274,7 +277,7 @@ async def test_resumed_run_bypasses_a_handled_step_only_by_force(sqlite_url: str
 
 async def refund_after_timeout(ctx: aj.DurableContext) -> None:
     if await ctx.wait_for("approval", timeout=1) is None:
-        await ctx.step("refund", do, "refund")
+        await ctx.compensate("refund", do, "refund")
         raise aj.Fail("not approved")
 
 
@@ -286,7 +289,7 @@ async def refund_and_translate(ctx: aj.DurableContext) -> None:
     try:
         await ctx.step("ship", do, "ship", aj.Fail("out of stock"))
     except aj.StepFailed:
-        await ctx.step("refund", do, "refund")
+        await ctx.compensate("refund", do, "refund")
         raise OutOfStock from None
 
 
@@ -386,14 +389,89 @@ async def test_sleep_after_a_failure_does_not_cause_empty_retries(sqlite_url: st
     assert (run.state, run.failures) == ("dead_lettered", 1)
 
 
-async def test_refund_after_the_except_block_forbids_a_replay(sqlite_url: str) -> None:
+async def test_refund_after_the_except_block_forbids_a_retry(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.StepFailed):
             await ctx.step("parse", int, "no number")
-        await ctx.step("refund", do, "refund")
+        await ctx.compensate("refund", do, "refund")
         raise aj.Fail("Refunded.")
 
     run = (await run_to_completion(sqlite_url, handler, retry=ONCE)).run
     async with aj.Runtime(store=sqlite_url).client() as client:
-        with pytest.raises(aj.RunStateConflict, match="may have undone"):
-            await client.runs.replay(run.id)
+        with pytest.raises(aj.RunStateConflict, match="has compensated"):
+            await client.runs.retry(run.id)
+
+
+async def test_run_that_only_sent_an_alert_can_be_retried(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", do, "charge")
+        try:
+            await ctx.step("ship", flaky, "ship")
+        except aj.StepFailed:
+            await ctx.step("alert", do, "alert")
+            raise
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        runs = harness.runtime.runs
+        run = await perform(harness, job.dispatch())
+        assert "1 plain step after the failure: 'alert'" in " ".join((await runs.explain(run.id)).reasons)
+        await perform(harness, runs.retry_many(job=job.name))
+        assert ((await run.run()).state, done) == ("succeeded", ["charge", "ship", "alert", "ship"])
+
+
+@pytest.mark.slow
+async def test_retry_repeats_a_failed_fallback_but_not_its_cause(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("email", flaky, "email")
+        except aj.StepFailed:
+            await ctx.step("text", flaky, "text")
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        run = await perform(harness, job.dispatch())
+        await perform(harness, harness.runtime.runs.retry(run.id))
+        assert ((await run.run()).state, done) == ("succeeded", ["email", "text", "text"])
+
+
+@pytest.mark.slow
+async def test_cleanup_of_an_earlier_failure_does_not_exempt_a_step_from_cancellation(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("ship", flaky, "ship", 3)
+        finally:
+            await ctx.step("clean up", do, "clean up")
+
+    job = define(handler, retry=aj.Retry(2, aj.Fixed(60)))
+    async with JobHarness(job, store=sqlite_url) as harness:
+        run = await job.dispatch()
+        await harness.advance(100)
+        await perform(harness, harness.runtime.runs.retry(run.id))
+        await perform(harness, run.cancel())
+        assert ((await run.run()).state, done.count("ship")) == ("canceled", 3)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.parametrize("method", ["step", "compensate"])
+async def test_only_a_later_compensation_forbids_the_retry_of_a_child(
+    sqlite_url: str, method: str, keyed: bool
+) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("earlier", dispatch_pack, "earlier" if keyed else None)
+        await ctx.sleep("pause", 1)
+        try:
+            await ctx.step("email", flaky, "email")
+        except aj.StepFailed:
+            await getattr(ctx, method)("text", do, "text")
+        await ctx.sleep("pause", 1)
+        await ctx.step("later", dispatch_pack, "later" if keyed else None)
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, pack, store=sqlite_url) as harness:
+        runs = harness.runtime.runs
+        await perform(harness, job.dispatch(), "pack")
+        await perform(harness, runs.retry_many(job=pack.name))
+        later, earlier = await runs.list(job=pack.name)
+        assert (earlier.state, later.state) == ("succeeded" if method == "step" else "dead_lettered", "succeeded")

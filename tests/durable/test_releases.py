@@ -23,12 +23,19 @@ class Releases:
         self.explanation = ""
 
     async def deploy(
-        self, handler: Callable[..., Any], action: str = "", seconds: float = 40, **options: Any
+        self,
+        handler: Callable[..., Any],
+        action: str = "",
+        seconds: float = 40,
+        from_step: str | None = None,
+        **options: Any,
     ) -> Report:
         job = define(handler, **options)
         async with aj.Runtime(store=self._url, jobs=[job, note], clock=self._clock) as runtime:
             self._run_id = self._run_id or (await job.dispatch()).id
-            if action:
+            if from_step:
+                await runtime.runs.retry(self._run_id, from_step=from_step)
+            elif action:
                 self._run_id = (await getattr(runtime.runs, action)(self._run_id)).id
             await self._clock.advance(seconds=seconds)
             self.explanation = " ".join((await runtime.runs.explain(self._run_id)).reasons)
@@ -74,7 +81,7 @@ def order(
             await body(ctx)
             await ctx.step("ship", do, "ship")
         except catches:
-            await ctx.step("refund", flaky, "refund", refund_failures)
+            await ctx.compensate("refund", flaky, "refund", refund_failures)
             raise
 
     return handler
@@ -113,7 +120,7 @@ async def test_deadline_passes_an_added_step_of_a_def_handler(every_url: str) ->
         try:
             ctx.wait_for_sync("paid")
         except aj.RunCanceled:
-            ctx.step_sync("release", done.append, item)
+            ctx.compensate_sync("release", done.append, item)
             raise
 
     finished = await Releases(every_url).deploy(handler, deadline=20)
@@ -145,6 +152,10 @@ async def test_compensation_finishes_after_a_release(sqlite_url: str, added: str
     releases = Releases(sqlite_url)
     await releases.deploy(order(body=bug, refund_failures=1), seconds=1)
     finished = await releases.deploy(order(first=ADDED[added], body=body))
+    if added == "result":  # The step might just as well follow the fixed bug, and rely on the charge.
+        assert (finished.run.state, done) == ("dead_lettered", ["charge", "refund"])
+        assert "incomplete at step 'refund'" in releases.explanation
+        finished = await releases.deploy(order(body=body), from_step="refund")
     assert (finished.run.state, effects()) == ("dead_lettered", ["charge", "refund", "refund"])
     assert "It has compensated" in releases.explanation
 
@@ -173,12 +184,14 @@ async def test_retry_repeats_a_failure_that_an_added_step_has_followed(sqlite_ur
 
 @pytest.mark.slow
 @pytest.mark.parametrize("added", ["sleep", "wait"])
-async def test_run_in_a_fallback_does_not_skip_an_added_operation(sqlite_url: str, added: str) -> None:
+async def test_run_that_continues_after_compensating_does_not_skip_an_added_operation(
+    sqlite_url: str, added: str
+) -> None:
     async def notify(ctx: aj.DurableContext) -> None:
         try:
             await ctx.step("email", do, "email", aj.Fail("bounced"))
         except aj.StepFailed:
-            await ctx.step("text", flaky, "text")
+            await ctx.compensate("text", flaky, "text")
 
     releases = Releases(sqlite_url)
     await releases.deploy(order(body=notify), seconds=1)
@@ -196,12 +209,12 @@ async def test_inconclusive_dry_run_starts_no_step(sqlite_url: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("added", ["step", "result", "backoff", "child"])
-async def test_step_can_be_added_before_a_fallback(sqlite_url: str, added: str) -> None:
+async def test_step_can_be_added_before_a_compensation(sqlite_url: str, added: str) -> None:
     async def notify(ctx: aj.DurableContext) -> None:
         try:
             await ctx.step("email", do, "email", aj.Fail("bounced"))
         except aj.StepFailed:
-            await ctx.step("text", do, "text")
+            await ctx.compensate("text", do, "text")
         await ctx.sleep("pause", 5)
 
     releases = Releases(sqlite_url)
@@ -219,3 +232,32 @@ async def test_plain_handler_postpones_a_run_with_steps(every_url: str) -> None:
     assert (await releases.deploy(plain, "cancel", 1)).run.state == "scheduled"
     assert "A worker has postponed it. The run has recorded steps" in releases.explanation
     assert ((await releases.deploy(order(), seconds=70)).run.state, done) == ("canceled", ["charge", "refund"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("methods", [("step", "compensate"), ("compensate", "step")])
+async def test_release_can_change_the_method_of_a_pending_refund(every_url: str, methods: tuple[str, str]) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("ship", do, "ship", aj.Fail("out of stock"))
+        except aj.StepFailed:
+            await getattr(ctx, methods[ctx.attempt > 1])("refund", flaky, "refund")
+            raise
+
+    releases = Releases(every_url)
+    await releases.deploy(handler)
+    assert done == ["ship", "refund", "refund"]
+    assert "It has compensated" in releases.explanation
+
+
+@pytest.mark.slow
+async def test_cleanup_before_a_compensation_does_not_let_a_fixed_handler_continue(sqlite_url: str) -> None:
+    async def body(ctx: aj.DurableContext) -> None:
+        try:
+            await flaky("audit")
+            await ctx.step("pack", do, "pack")
+        finally:
+            await ctx.step("clean up", do, "clean up")
+
+    finished = await Releases(sqlite_url).deploy(order(body=body, refund_failures=1))
+    assert (finished.run.state, effects()) == ("dead_lettered", ["charge", "clean up", "refund", "refund"])

@@ -169,7 +169,7 @@ async def test_a_handler_does_not_compensate_beside_its_timed_out_step(
         try:
             await ctx.options(timeout=TIMEOUT, retry=aj.Retry(1)).step("work", work.call)
         except aj.StepFailed:
-            await ctx.step("undo", work.call)
+            await ctx.compensate("undo", work.call)
 
     async with open_runtime(job) as runtime:
         run = await work.start(job)

@@ -47,6 +47,14 @@ async def call(effect: str, item: Any, key: object = None) -> None:
     await get_service().call(effect, item, aj.current_context(), key)
 
 
+async def reject() -> None:
+    raise aj.Fail("The customer has no phone.")
+
+
+async def alert() -> None:
+    """Do nothing, because an alert undoes nothing."""
+
+
 async def get_session() -> AsyncIterator[Any]:
     async with aj.current_context().app.fleet.database.session() as session:
         yield session
@@ -241,13 +249,19 @@ class Release:
     def _durable_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
         Item = self._model
 
+        async def send_receipt(item: Item, ctx: aj.DurableContext) -> None:
+            try:
+                await ctx.step("text", reject)
+            except aj.StepFailed:
+                await ctx.step("receipt", call, "receipt", item)
+
         async def order(item: Item, ctx: aj.DurableContext) -> None:
             if "add_step" in self.changes:
                 await ctx.step("audit", call, "audit", item)
             await ctx.step("charge", call, "charge", item)
             pause = "grace period" if "rename_sleep" in self.changes and name in SAGAS else "cooling-off"
             try:
-                await ctx.gather(ctx.step("receipt", call, "receipt", item), ctx.sleep(pause, SLEEP))
+                await ctx.gather(send_receipt(item, ctx), ctx.sleep(pause, SLEEP))
                 await ctx.wait_for(await ctx.dispatch("pack", self.job("pack"), item))
                 await ctx.wait_for("approved")
                 if "bug" in get_service().outages:
@@ -255,7 +269,8 @@ class Release:
                 str(await ctx.step("ship", call, "ship", item))  # Using a result ends a dry run.
             except (Exception, aj.RunCanceled):
                 if name in SAGAS:
-                    await ctx.step("refund", call, "refund", item)
+                    await ctx.compensate("refund", call, "refund", item)
+                await ctx.options(shield=True).step("alert", alert)
                 raise
 
         async def promoted(item: Item, ctx: aj.DurableContext) -> None:

@@ -31,6 +31,8 @@ SCENARIOS = {
 REGRESSIONS = {
     "options of a newer release": "dispatch referenced 1 0 80; release add_timeout raise_attempts; rollout",
     "schedule in a retired queue": "dispatch scheduled 1; release move_queue; rollout; release retire_queue; rollout",
+    "retry after an alert": "outage ship; dispatch order 1; approve 1; advance 200; recover; bulk retry",
+    "canceled fallback": "outage receipt; dispatch order 1; cancel 1; recover",
     "deleted dependency": "outage left; dispatch after 1; delete 1 1",
     "rate beside a new limit": "dispatch rated 1; release add_limit; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",

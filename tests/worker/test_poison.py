@@ -152,7 +152,7 @@ async def test_poison_step_fails_so_that_its_run_can_compensate(every_url: str, 
         try:
             await ctx.step("render", call, "render", True)
         except aj.StepFailed:
-            await ctx.step("refund", call, "refund", refund_crashes)
+            await ctx.compensate("refund", call, "refund", refund_crashes)
             raise
 
     async with Fleet(every_url, order, same_host=True, encryption=aj.Keys(aj.Keys.generate())) as fleet:

@@ -15,10 +15,11 @@ from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.services import Services
 from actorjobs._jobs.versions.links import UPCAST_REFUSED
-from actorjobs._model.journal import MessageRecord, MessageState, Recovery, StepKind, StepRecord, StepState
+from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
+from actorjobs._model.recovery import Recovery
 from actorjobs._model.run import BLOCKED_UNTIL, Attempt, BatchState, Outcome, Run, RunFilter, RunState, describe_state
 from actorjobs._store.limits.ordering import Head
 from actorjobs._store.limits.positions import OrderStatus
@@ -333,6 +334,12 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
     yield from _describe_order(run, snapshot.order)
     if run.missing_key is not None:
         yield f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
+    if steps := snapshot.recovery.after_failure:
+        names = ", ".join(map(repr, steps[:MAX_ENTRIES_SHOWN])) + (", and more" if steps[MAX_ENTRIES_SHOWN:] else "")
+        yield (
+            f"It recorded {plural(len(steps), 'plain step')} after the failure: {names}. "
+            "A retry or replay assumes that plain steps have undone nothing."
+        )
     if run.replayed_as is not None:
         yield f"It has been superseded by run {run.replayed_as}."
     elif run.state is RunState.DEAD_LETTERED and _has_refused_input(run):

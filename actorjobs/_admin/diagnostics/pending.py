@@ -102,7 +102,7 @@ async def check_pending(store: Store, registry: Registry) -> PendingReport:
         for step in filter(has_user_value, steps if reason is None else ()):
             reason = reason or get_step_types(run.job).find_incompatibility(step)
             if not get_step_types(run.job).find_codecs(step):
-                name = step.name if step.kind is StepKind.STEP else step.source or ""
+                name = step.name if step.kind is not StepKind.WAIT else step.source or ""
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), name})[:MAX_UNCHECKED]
         if reason is None and (run.id in mixed_links or await _would_upcast_result(store, registry, run)):
             reason = MIXED_VERSIONS

@@ -36,7 +36,9 @@ def check(
     runtime = load_app(app_name)
     report, outdated = asyncio.run(_check(runtime, against_pending=against_pending))
     startup_errors = runtime.startup_errors
-    violations = lint(set(get_definitions(runtime).values()))
+    violations, warnings = lint(set(get_definitions(runtime).values()))
+    for warning in warnings:
+        print_error(f"Warning: {warning.path}:{warning.line}: {warning.message}")
     if outdated is not None:
         print_error(f"Warning: {outdated}. {ADVICE}")
     for job, names in report.unchecked.items():

@@ -29,7 +29,7 @@ from actorjobs._cli.manage.tail import tail
 from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
 from actorjobs._jobs.options.spec import check_text
-from actorjobs._model.journal import MessageRecord, RunKey, StepKind, StepRecord, StepState
+from actorjobs._model.journal import STEP_KINDS, MessageRecord, RunKey, StepKind, StepRecord, StepState
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
@@ -223,7 +223,7 @@ def _print_journal(journal: JournalView) -> None:
 
 
 def _count_tries(step: StepRecord) -> int | None:
-    return step.tries if step.kind in (StepKind.STEP, StepKind.DISPATCH) else None
+    return step.tries if step.kind in STEP_KINDS else None
 
 
 def _format_step(step: StepRecord) -> Sequence[object]:

@@ -47,10 +47,6 @@ class Branch:
     has_seen_cancel: bool = False
     is_resuming: bool = False
     """Whether the branch has only replayed, so its next step may have been cut off."""
-    handled_error: BaseException | None = None
-    """The error in whose `except` or `finally` block the current operation is."""
-    responses: set[str] = field(default_factory=set[str])
-    """The steps that have run in such blocks since the last ordinary operation."""
     setbacks: set[str] = field(default_factory=set[str])
     """The failures and timeouts that the handler has not moved past."""
     skipped: list[str] = field(default_factory=list[str])
@@ -283,7 +279,6 @@ class Fork:
         parent.children -= 1
         parent.has_seen_cancel |= branch.has_seen_cancel
         parent.is_resuming &= branch.is_resuming
-        parent.responses |= branch.responses
         parent.setbacks |= branch.setbacks
         parent.skipped += branch.skipped
         parent.last_seq = max(parent.last_seq, branch.last_seq)

@@ -66,6 +66,7 @@ MAX_SLEEP = 10 * 365 * 86400.0
 _UUID_NAMESPACE = UUID("6f1d3c0e-5b0a-4c39-9d0b-7a1e2f4c8b55")
 """The namespace of `ctx.uuid`. Changing it would change the values in unfinished runs."""
 _STEP = StepKind.STEP.value
+_COMPENSATION = StepKind.COMPENSATION.value
 
 _prefix: ContextVar[tuple[object, str]] = ContextVar("actorjobs_name_prefix", default=(None, ""))
 """The journal of the innermost `ctx.scope` block, and the block's prefix for names."""
@@ -93,7 +94,7 @@ class DurableContext(JobContext[C]):
                 await ctx.sleep("cooling-off period", timedelta(days=2))
                 await ctx.step("ship", ship, order)
             except (aj.StepFailed, aj.RunCanceled):
-                await ctx.step("refund", refund, payment)
+                await ctx.compensate("refund", refund, payment)
                 raise
         ```
     """
@@ -152,6 +153,53 @@ class DurableContext(JobContext[C]):
         """Run a step in the thread of a `def` handler. See `step`."""
         return cast("T", self._step_sync(self._prepare(name, function, args, kwargs)))
 
+    @overload
+    def compensate(
+        self, name: str, function: Callable[A, Awaitable[T]], /, *args: A.args, **kwargs: A.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def compensate(
+        self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    def compensate(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
+        """Undo earlier work in a step that cancellation cannot skip.
+
+        The handler may continue afterward. Once a compensation has started, an unforced
+        retry cannot repeat an earlier operation or child run, and a replay starts over
+        with new idempotency keys. A refund in a plain `step` has no such protection.
+
+        Args:
+            name: The step's identity, as in `step`.
+            function: The function to call. To compensate in a child run, dispatch the
+                run inside this function.
+            *args: Positional arguments for `function`.
+            **kwargs: Keyword arguments for `function`.
+
+        Returns:
+            An awaitable for the result, as in `step`.
+
+        Raises:
+            StepFailed: The last try failed, or the error was not retryable.
+
+        Example:
+            ```python
+            try:
+                await ctx.step("ship", ship, order)
+            except (aj.StepFailed, aj.RunCanceled):
+                await ctx.compensate("refund", refund, payment)
+                raise
+            ```
+        """
+        return self.options().compensate(name, function, *args, **kwargs)
+
+    def compensate_sync(self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
+        """Run a compensation in the thread of a `def` handler. See `compensate`."""
+        return self.options().compensate_sync(name, function, *args, **kwargs)
+
     def options(
         self, *, retry: Retry | None = None, timeout: Duration | None = None, shield: bool = False
     ) -> StepOptions:
@@ -163,11 +211,11 @@ class DurableContext(JobContext[C]):
                 interrupt a thread, so a `def` function that has timed out keeps running
                 and can overlap its retry, unless the job uses `isolation="process"`.
             shield: Whether the step runs even if the run is being canceled, in which case
-                a later operation raises `RunCanceled`. Use it in `finally` blocks. A step
-                that runs while an exception is being handled is always shielded.
+                a later operation raises `RunCanceled`. Use it for alerts and cleanup. A
+                compensation is always shielded.
 
         Returns:
-            An object with the methods `step` and `step_sync`.
+            An object with the methods `step` and `compensate`, and their `_sync` forms.
 
         Raises:
             InvalidOption: An option is invalid.
@@ -206,7 +254,10 @@ class DurableContext(JobContext[C]):
 
     def _step_sync(self, step: Step) -> Any:
         if step.name not in self._journal.entries and is_async(step.function):
-            raise InvalidOption(f"step_sync() cannot await the async function of step {step.name!r}. Use step().")
+            method = "compensate" if step.kind == _COMPENSATION else "step"
+            raise InvalidOption(
+                f"{method}_sync() cannot await the async function of step {step.name!r}. Use {method}()."
+            )
         return run_step_sync(self._journal, step)
 
     def now(self, name: str) -> Coroutine[Any, Any, datetime]:
@@ -796,7 +847,7 @@ class DurableContext(JobContext[C]):
         if failed:
             # No branch receives the cancellation again, so only a failed compensation may hide it.
             errors = [cast("BaseException", outcome.error) for outcome in sorted(failed, key=_error_precedence)]
-            journal.compensation.join(errors)
+            journal.failures.join(errors)
             raise errors[0]
         return [outcome.value for outcome in outcomes]
 
@@ -868,6 +919,30 @@ class StepOptions:
         """Run a step with these options from a `def` handler. See `DurableContext.step`."""
         ctx = self._ctx
         return cast("T", ctx._step_sync(replace(ctx._prepare(name, function, args, kwargs), **self._options)))
+
+    @overload
+    def compensate(
+        self, name: str, function: Callable[A, Awaitable[T]], /, *args: A.args, **kwargs: A.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def compensate(
+        self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    def compensate(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
+        """Run a compensation with these options. See `DurableContext.compensate`."""
+        ctx = self._ctx
+        step = replace(ctx._prepare(name, function, args, kwargs, _COMPENSATION), **self._options)
+        return run_step(ctx._journal, step, ctx._expect_await(step.name))
+
+    def compensate_sync(self, name: str, function: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
+        """Run a compensation with these options from a `def` handler. See `compensate`."""
+        ctx = self._ctx
+        step = replace(ctx._prepare(name, function, args, kwargs, _COMPENSATION), **self._options)
+        return cast("T", ctx._step_sync(step))
 
 
 class BranchGroup:

@@ -22,14 +22,13 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.branches import TIMEOUT_ADVICE, Blocker, Branch, Scheduler
-from actorjobs._jobs.durable.compensation import Compensation
+from actorjobs._jobs.durable.failures import Failures
 from actorjobs._jobs.durable.gate import Gate
-from actorjobs._jobs.durable.position import Course, Placeholder, Position
+from actorjobs._jobs.durable.position import Course, Placeholder, Position, UnreachedEntries
 from actorjobs._jobs.durable.transactions import has_open_transaction, track_connections
 from actorjobs._jobs.durable.values import decode_failure, describe_failure, encode_failure
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.journal import (
-    COMPENSATION_ROLES,
     STEP_KINDS,
     Entry,
     Role,
@@ -141,7 +140,11 @@ class Journal:
         self.calls = 0
         """The number of calls of the handler, which dry runs and tests repeat."""
         self.position = Position(self.scheduler.wake_all)
-        self.compensation = Compensation()
+        self.failures = Failures()
+        self.refusal: NotDurable | None = None
+        """The error for a handler that has tried to bypass a recorded compensation."""
+        self._compensations = UnreachedEntries()
+        """The recorded compensations that the handler has yet to reach."""
         self._root = Branch(self.gate)
         self._seq = 0
         self._steps: set[str] = set()
@@ -210,8 +213,10 @@ class Journal:
         self._repeats.clear()
         self.skipped = None
         self._outer_error = sys.exception()
-        self.position.reset(entry for entry in self.entries.values() if entry.role not in COMPENSATION_ROLES)
-        self.compensation = Compensation(self.entries.values())
+        self.position.reset(entry for entry in self.entries.values() if entry.role != Role.AFTER_FAILURE)
+        self.failures = Failures()
+        self.refusal = None
+        self._compensations = UnreachedEntries(entry for entry in self.entries.values() if entry.is_compensation)
         self._root = Branch(
             self.gate,
             owner=asyncio.current_task() if self.is_async else None,
@@ -222,28 +227,27 @@ class Journal:
     async def _finish_call(self, error: BaseException | None) -> bool:
         """Record how the handler has ended. Return `False` if the call was a dry run."""
         if not self.gate.is_open:
-            self.gate.has_interrupted |= self.position.is_dry_run or bool(self.compensation.unreached.entries)
+            self.gate.has_interrupted |= self.position.is_dry_run or bool(self._compensations.entries)
             return True
         if isinstance(error, ContinueAsNew):
             error = None
-        if error is None and not (self._root.has_seen_cancel or self.compensation.refusal):
+        if error is None and self._compensations.entries:
+            self._refuse("return")
+        if error is None and not (self._root.has_seen_cancel or self.refusal):
             self.position.revoke_bypasses()
         if self.position.is_dry_run:
             self.position.finish_dry_run(error)
             return False
-        roles = self.compensation.conclude(self.entries, self._root, error, overdue=self._is_overdue)
-        permanent = [self._permanent[key] for key in self.compensation.trace(error) & self._permanent.keys()]
-        rejected = {step: Role.REJECTED for _, step in permanent if step is not None}
-        assigned = rejected | self.compensation.default_roles(self.entries, error) | roles
-        await self._set_roles(
-            {name: assigned.get(name) for name, entry in self.entries.items() if entry.role or name in assigned}
-        )
-        self._is_final = bool(roles or permanent)
-        if self.compensation.refusal is not None and Role.STALLED not in roles.values():
-            self.gate.fail(self.compensation.refusal)
-        elif error is None and self.compensation.handled.entries:
-            self.gate.fail(NotDurable(self.compensation.describe_bypass("return")))
-        elif (added := self._find_obstacle(roles)) and self.position.is_short:
+        raised = set[str]() if error is None else self.failures.find_raised(error) or self._root.setbacks
+        permanent = [self._permanent[key] for key in self.failures.trace(error) & self._permanent.keys()]
+        compensations = {name for name, entry in self.entries.items() if entry.is_compensation}
+        is_refused = self.refusal is not None and raised.isdisjoint(compensations)
+        rejected = compensations if is_refused else self._find_bypassed(raised)
+        await self._record_roles(raised, rejected | {step for _, step in permanent if step is not None})
+        self._is_final = bool(raised or permanent or compensations)
+        if self.refusal is not None and is_refused:
+            self.gate.fail(self.refusal)
+        elif (added := self._find_obstacle()) and self.position.is_short:
             message = (
                 f"The handler ended at {added!r}, which a release has added, before it reached the position at which "
                 "the run was canceled. It has not compensated. Let the handler reach its recorded operations, and "
@@ -254,15 +258,29 @@ class Journal:
             self.gate.fail(fault)
         return True
 
-    def _find_obstacle(self, roles: Mapping[str, Role]) -> str | None:
+    def _find_bypassed(self, raised: set[str]) -> set[str]:
+        """Return the recorded compensations that these failures no longer lead to."""
+        failed_at = max((self.entries[name].seq for name in raised), default=math.inf)
+        return {name for name, entry in self._compensations.entries.items() if entry.seq > failed_at}
+
+    def _find_obstacle(self) -> str | None:
         """Return an added operation that may have kept a canceled run from compensating."""
         if not self._root.has_seen_cancel:
-            return None if roles else self._passed
+            return None if self._is_final else self._passed
         canceled = self.entries.get(self.position.unplaced or "")
         steps = (entry for entry in self.entries.values() if entry.kind in STEP_KINDS and entry.state != CANCELED)
         return None if canceled is None or is_followed(canceled, steps) else canceled.name
 
-    async def _set_roles(self, roles: Mapping[str, str | None]) -> None:
+    async def _record_roles(self, raised: set[str], rejected: set[str]) -> None:
+        roles: dict[str, Role | None] = {
+            name: None for name, entry in self.entries.items() if entry.role in (Role.RAISED, Role.REJECTED)
+        }
+        if raised:
+            ordinary = UnreachedEntries(entry for entry in self.entries.values() if not entry.is_compensation)
+            for failure in (self.entries[name] for name in raised):
+                sequence = ordinary.in_sequence_with(Branch(self.gate, failure.branch))
+                roles |= {entry.name: Role.AFTER_FAILURE for entry in sequence if entry.seq > failure.seq}
+        roles |= dict.fromkeys(rejected, Role.REJECTED) | dict.fromkeys(raised, Role.RAISED)
         changed = {
             name: role for name, role in roles.items() if name in self.entries and self.entries[name].role != role
         }
@@ -272,7 +290,8 @@ class Journal:
 
     def _warn_about_unused_steps(self) -> None:
         """Log the only sign of a renamed step, or of names that differ between attempts."""
-        unused = sorted(name for name in self.entries.keys() - self._steps if self.entries[name].kind in STEP_KINDS)
+        entries = (self.entries[name] for name in self.entries.keys() - self._steps)
+        unused = sorted(entry.name for entry in entries if entry.kind in STEP_KINDS and entry.role is None)
         if unused:
             self.ctx.log.warning(
                 "Run %s has recorded steps that its handler no longer uses: %s. A renamed step runs again.",
@@ -334,8 +353,8 @@ class Journal:
             self.gate.is_finished = True
             self.on_signal = None
             self._permanent.clear()
-            self.compensation = Compensation()
-            self._root.handled_error = None
+            self.failures = Failures()
+            self.refusal = None
             self._failure = None
 
     def _conclude(self, result: AttemptResult | BaseException) -> AttemptResult | BaseException:
@@ -501,16 +520,9 @@ class Journal:
             self._reject_caller(name, is_in_step=False)
         if (in_thread or branch.connections) and has_open_transaction(branch.connections, in_thread=in_thread):
             gate.reject(f"A database transaction is open across {name!r}. {OPEN_TRANSACTION_ADVICE}")
-        handled = None if sys.exception() is self._outer_error else sys.exception()
-        if handled is not None:
-            self.skipped = None  # The error may have discarded it, for example among the arguments of `gather`.
-        elif self.skipped is not None:
+        if self.skipped is not None and sys.exception() in (None, self._outer_error):
             self._reject_skipped()
-        if not branch.is_borrowed:  # Only the owner's task has the exception.
-            inherited = None if branch.parent is None else branch.parent.handled_error
-            branch.handled_error = inherited if handled is None else handled
-        if branch.handled_error is None:
-            self.compensation.carry_on(branch)
+        self.skipped = None  # An error may have discarded it, for example among the arguments of `gather`.
         return branch
 
     def _reject_skipped(self) -> NoReturn:
@@ -552,72 +564,87 @@ class Journal:
         Raises:
             RunCanceled: The recorded outcome is a cancellation.
         """
-        self.compensation.reach(name, kind, branch)
         entry = self.entries.get(name)
         if entry is None:
             self._unreached.clear()  # The remaining entries may belong to steps that no longer exist.
             return None
         self._unreached.discard(name)
-        before = self.compensation.next_handled_seq(branch) if self.position.is_dry_run else math.inf
+        before = self._find_boundary(branch) if self.position.is_dry_run else math.inf
         self.position.reach(entry, branch, before=before)
-        if entry.kind != kind:
+        self._compensations.discard(name)
+        if entry.kind != kind and not self.is_compensation(name, kind):
             self.gate.reject(f"{name!r} is recorded as a {entry.kind} but is now a {kind}. Give it a new name.")
         if entry.state == PENDING:
             branch.is_resuming = False
             return None
+        if kind != StepKind.SLEEP:  # A pause before raising an error does not resolve the setback.
+            branch.setbacks.clear()
         if entry.state == CANCELED:
             branch.has_seen_cancel |= not decode_failure(entry).matches(Cancel)
             reason = codec.decode_error(entry.error or "").message
-            raise self.compensation.record_failure(name, RunCanceled(reason), branch)
+            raise self.failures.record(name, RunCanceled(reason), branch)
         return entry
 
-    async def admit(self, name: str, kind: str, branch: Branch) -> Course:
+    def is_compensation(self, name: str, kind: str) -> bool:
+        """Return whether a step is declared or recorded as a compensation. A release can change the former."""
+        entry = self.entries.get(name)
+        return kind == StepKind.COMPENSATION or (entry is not None and entry.is_compensation)
+
+    def _find_boundary(self, branch: Branch) -> float:
+        """Return the `before` of `Position.locate`."""
+        seq = min((entry.seq for entry in self._compensations.in_sequence_with(branch)), default=math.inf)
+        # An operation between a recorded failure and its compensation can only have been added.
+        return seq + 1 if branch.setbacks else seq
+
+    def admit(self, name: str, kind: str, branch: Branch) -> Course:
         """Return the course of an operation that has no outcome yet.
 
         Raises:
             StepFailed: The operation would continue past a recorded compensation. The
                 error leads the handler back into that compensation, so that it can finish.
         """
-        compensation = self.compensation
-        if compensation.fallbacks and not (self.position.is_dry_run or compensation.refusal):
-            roles = dict.fromkeys(compensation.fallbacks, Role.HANDLED)
-            compensation.fallbacks.clear()
-            await self._set_roles(roles)
         self.gate.check()
-        is_forward = branch.handled_error is None
-        is_past = is_forward and bool(compensation.unreached.in_sequence_with(branch))
-        if is_forward and not (is_past or compensation.refusal or self.must_cancel(branch)):
-            self.position.revoke_bypasses()
+        position = self.position
+        if self.is_compensation(name, kind) and not position.is_dry_run:
+            return Course.RUN
+        before = self._find_boundary(branch)
+        is_undone = before < math.inf
+        must_return = is_undone or self.must_cancel(branch)
+        if not (must_return or self.refusal or branch.has_seen_cancel):
+            position.revoke_bypasses()
         course = Course.RUN
-        before = compensation.next_handled_seq(branch) if is_forward and kind in STEP_KINDS else math.inf
-        may_be_undone = is_past or before < math.inf
-        if self.position.is_dry_run or may_be_undone or (is_forward and self.must_cancel(branch)):
-            pending = self.entries.get(name)
-            course = self.position.locate(name, branch, pending, compensating=may_be_undone, before=before)
-        if course is Course.RUN and may_be_undone and not is_past:
-            self.gate.reject(compensation.describe_bypass(f"continue with {name!r}"))
+        if position.is_dry_run or must_return:
+            course = position.locate(name, branch, self.entries.get(name), before=before)
         if course is Course.PASS:
             self._passed = name if self.must_cancel(branch) else None
-            # The operation may depend on a message that has not arrived.
-            return Course.SKIP if StepKind.WAIT in self.position.bypassed else course
-        is_astray = compensation.refusal is not None and (is_forward or not compensation.is_resumed)
-        if course is Course.RUN and (is_past or (is_astray and name not in self.entries)):
-            refusal = compensation.refuse(f"continue with {name!r}")
-            raise (
-                refusal
-                if is_astray and not branch.path
-                else StepFailed(name, message=str(refusal), failures=0, types=())
-            )
+            # Unless the failure is still ahead, the step may rely on effects that were undone.
+            if is_undone and kind in STEP_KINDS and not position.has_stop_ahead(branch, before):
+                position.bypass(kind)
+            # The operation may depend on a step or a message that was left out.
+            return Course.SKIP if position.bypassed - {StepKind.SLEEP} else course
+        if course is Course.RUN and (is_undone or (self.refusal and kind in STEP_KINDS)):
+            if self.refusal and not branch.path:
+                raise self.refusal
+            raise StepFailed(name, message=str(self._refuse(f"continue with {name!r}")), failures=0, types=())
         return course
+
+    def _refuse(self, action: str) -> NotDurable:
+        """Return the error for an action that would ignore a recorded compensation."""
+        self.refusal = self.refusal or NotDurable(
+            f"The handler tried to {action} without reaching step {min(self._compensations.entries)!r}, in which the "
+            "run has already compensated. It cannot continue, because its earlier steps may have been undone. "
+            "Use `actorjobs runs explain` to see how to start over."
+        )
+        return self.refusal
 
     def check_completion(self) -> None:
         """Unwind a handler that must not commit the success of its run."""
-        self.position.revoke_bypasses()
+        is_refused = self._compensations.entries or self.refusal
+        if not is_refused:
+            self.position.revoke_bypasses()
         self.position.stop_dry_run(complete=True)
-        if self.compensation.unreached.entries:
-            raise self.compensation.refuse("complete the run")
-        if self.compensation.handled.entries:
-            self.gate.reject(self.compensation.describe_bypass("complete the run"))
+        if is_refused:
+            raise self._refuse("complete the run")
 
     def skip(self, name: str) -> Any:
         """Return the placeholder for the result of an operation that did not run."""
@@ -626,7 +653,8 @@ class Journal:
             self.position.stop_dry_run()
             self.gate.reject(
                 f"The run cannot compensate, because its handler first needs the result of {name!r}. A release has "
-                "added a wait for a message that has not arrived. Send the message, and retry the run."
+                "added that operation. Send any message that the handler now waits for, or remove the operation, "
+                "and retry the run."
             )
 
         return Placeholder(on_use)
@@ -634,15 +662,16 @@ class Journal:
     def draft(self, name: str, kind: str, branch: Branch) -> Entry:
         """Return the pending entry with this name, or a new one that is not recorded."""
         entry = self.entries.get(name)
-        role = Role.COMPENSATING.value if branch.handled_error is not None and kind in STEP_KINDS else None
         if entry is not None:
-            return entry._replace(branch=branch.path, role=role, started_at=entry.started_at or self.backend.now())
+            kind = entry.kind if entry.is_compensation else kind
+            started_at = entry.started_at or self.backend.now()
+            return entry._replace(kind=kind, branch=branch.path, role=None, started_at=started_at)
         if len(self.entries) >= MAX_ENTRIES:
             self.gate.reject(
                 f"The journal has reached its limit of {MAX_ENTRIES:,} entries. Raise aj.ContinueAsNew(...) to start "
                 "a new journal, or process many items in one step and call ctx.checkpoint() inside it."
             )
-        return Entry(name, kind, branch=branch.path, started_at=self.backend.now(), role=role)
+        return Entry(name, kind, branch=branch.path, started_at=self.backend.now())
 
     def next_seq(self) -> int:
         self._seq += 1

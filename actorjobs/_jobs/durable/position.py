@@ -9,6 +9,7 @@ then called again.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from enum import Enum, auto
 from typing import Any, NoReturn
 
 from actorjobs._jobs.durable.branches import Branch
-from actorjobs._model.journal import Entry, StepState, iter_forks
+from actorjobs._model.journal import Entry, StepKind, StepState, iter_forks
 
 MAX_SKIPPED = 1000
 """The number of consecutive unrecorded operations that ends a dry run, which may be in a loop."""
@@ -48,6 +49,8 @@ class _DryRun:
     """The answer to use if the dry run is inconclusive."""
     is_complete: bool = True
     """Whether the handler ran to its end, so that any unreached entry was removed."""
+    is_unwinding: bool = False
+    """Whether the dry run has ended, so that only cleanup code can still reach an entry."""
 
 
 class UnreachedEntries:
@@ -94,7 +97,7 @@ class Position:
         self._dry_run: _DryRun | None = None
         self._may_bypass = True
         self.bypassed: set[str] = set()
-        """The kinds of the added operations that this call has not waited for."""
+        """The kinds of the added operations that this call has left out."""
         self.unplaced: str | None = None
         """An operation that may precede the run's position, but was not shown to."""
 
@@ -117,38 +120,50 @@ class Position:
         """Handle the handler's arrival at a recorded entry. See `locate` for `before`."""
         if entry.state != StepState.PENDING and not self._is_ahead.get(entry.name):
             branch.last_seq = entry.seq
-        is_evidence = self._unreached.discard(entry.name) and branch.handled_error is None and entry.seq < before
-        if is_evidence and self._dry_run is not None:
+        is_evidence = self._unreached.discard(entry.name) and entry.seq < before
+        if is_evidence and self._dry_run is not None and not self._dry_run.is_unwinding:
             ancestor: Branch | None = branch
             while ancestor is not None:
                 self._is_ahead |= dict.fromkeys(ancestor.skipped, True)
                 ancestor.skipped.clear()
                 ancestor = ancestor.parent
 
-    def locate(self, name: str, branch: Branch, pending: Entry | None, *, compensating: bool, before: float) -> Course:
-        """Return the course of an operation in a run that is canceled or may have compensated."""
+    def locate(self, name: str, branch: Branch, pending: Entry | None, *, before: float) -> Course:
+        """Return the course of an operation in a run that is canceled or has compensated.
+
+        `before` is infinite unless the branch has yet to reach a compensation. Entries from
+        that `seq` on are ignored, because the handler may reach them by bypassing it.
+        """
         if self._dry_run is None and name in self._is_ahead:
             return Course.PASS if self._is_ahead[name] else Course.RUN
-        # An entry at or after `before` can also be reached by bypassing a `HANDLED` step.
         unreached = [entry for entry in self._unreached.in_sequence_with(branch) if entry.seq < before]
-        if not compensating:
+        if before == math.inf:
             unreached = [entry for entry in unreached if _may_follow(entry, branch, pending)]
         if self._dry_run is None:
             if not unreached:
                 return Course.RUN
-            # An unfinished entry is not evidence, because a release may have renamed or removed it.
-            is_likely_ahead = any(entry.seq > branch.last_seq and entry.state == StepState.DONE for entry in unreached)
-            self._dry_run = _DryRun(name, is_likely_ahead)
+            # A release may have removed an unfinished entry, and a completed entry may belong to the
+            # handling of an error that no longer occurs. Neither is evidence without the other.
+            has_next = any(entry.seq > branch.last_seq and entry.state == StepState.DONE for entry in unreached)
+            self._dry_run = _DryRun(name, is_likely_ahead=has_next and self.has_stop_ahead(branch, before))
             self._on_dry_run()
         if not self._dry_run.is_complete or (self._dry_run.operation in self._is_ahead and (pending or not unreached)):
             self.stop_dry_run()
         if len(branch.skipped) >= MAX_SKIPPED:
-            raise _DryRunEnded
+            self.stop_dry_run(complete=True)
         branch.skipped.append(name)
         return Course.SKIP
 
+    def has_stop_ahead(self, branch: Branch, before: float) -> bool:
+        """Return whether a branch has yet to reach an entry that is pending, unsuccessful, or timed out."""
+        return any(
+            entry.state != StepState.DONE or (entry.kind == StepKind.WAIT and entry.source is None)
+            for entry in self._unreached.in_sequence_with(branch)
+            if entry.seq < before and not entry.is_compensation
+        )
+
     def bypass(self, kind: str) -> bool:
-        """Return whether to leave out an added sleep or wait, which would delay a compensation."""
+        """Return whether to leave out an added operation on the way to a compensation."""
         if self._may_bypass:
             self.bypassed.add(kind)
         return self._may_bypass
@@ -164,6 +179,7 @@ class Position:
         """Unwind the handler if this is a dry run. `complete` means that it is about to end."""
         if self._dry_run is not None:
             self._dry_run.is_complete &= complete
+            self._dry_run.is_unwinding = True
             raise _DryRunEnded
 
     def finish_dry_run(self, error: BaseException | None) -> None:

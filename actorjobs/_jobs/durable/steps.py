@@ -364,14 +364,14 @@ async def _start(
         entry = journal.entries.get(step.name)
         if entry is not None and entry.state != PENDING:
             return None
-        course = await journal.admit(step.name, step.kind, branch)
+        course = journal.admit(step.name, step.kind, branch)
         if course is Course.SKIP:
             return None
         # An earlier attempt may have been cut off in this step. It has to finish before a
         # cancellation is delivered, or the handler could not compensate for its effect.
         due_at = None if entry is None else entry.due_at
         may_have_started = branch.is_resuming if entry is None else due_at is None
-        is_shielded = step.shield or branch.handled_error is not None or course is Course.PASS
+        is_shielded = step.shield or course is Course.PASS or journal.is_compensation(step.name, step.kind)
         if journal.must_cancel(branch) and not (may_have_started or is_shielded):
             await journal.cancel(journal.draft(step.name, step.kind, branch))
         elif scheduler.is_draining and entry is None and not may_have_started:
@@ -382,7 +382,7 @@ async def _start(
             failure = None
         elif scheduler.is_draining:
             await scheduler.park(Blocker(step.name, journal.backend.now(), is_drained=True))
-        elif due_at is not None or (entry is None and _must_record_start(journal, branch)):
+        elif due_at is not None or _must_record_start(journal, step, entry):
             # A pending entry without a due time means that a try has started.
             draft = journal.draft(step.name, step.kind, branch)
             await journal.save(draft._replace(seq=journal.next_seq(), due_at=None))
@@ -400,13 +400,15 @@ async def _start(
     return current
 
 
-def _must_record_start(journal: Journal, branch: Branch) -> bool:
+def _must_record_start(journal: Journal, step: Step, entry: Entry | None) -> bool:
     """Return `True` if a step's first try is worth an extra write.
 
     A run without a journal is canceled without compensation, a compensation must survive
     a crash, and a run's last lost attempt is charged to the step that was running.
     """
-    return not journal.entries or branch.handled_error is not None or journal.options.is_last_chance
+    if step.kind == StepKind.COMPENSATION:
+        return entry is None or not entry.is_compensation
+    return entry is None and (not journal.entries or journal.options.is_last_chance)
 
 
 def _finish(current: StepTry) -> None:
@@ -591,7 +593,7 @@ def _outcome(journal: Journal, branch: Branch, step: Step, entry: Entry | None) 
     if entry is None:
         return journal.skip(step.name)
     if entry.state == FAILED:
-        raise journal.compensation.record_failure(step.name, decode_failure(entry), branch)
+        raise journal.failures.record(step.name, decode_failure(entry), branch)
     try:
         return step.returns.decode(entry.result or "null")
     except ResultInvalid as error:

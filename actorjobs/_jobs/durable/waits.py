@@ -51,7 +51,7 @@ async def sleep(journal: Journal, branch: Branch, name: str, until: float | date
     name = journal.claim_repeatable(name, branch)
     while journal.find(name, SLEEP, branch) is None:
         with journal.operation(name):
-            course = await journal.admit(name, SLEEP, branch)
+            course = journal.admit(name, SLEEP, branch)
             if course is Course.SKIP or (course is Course.PASS and journal.position.bypass(SLEEP)):
                 return
             branch.is_resuming = False
@@ -85,7 +85,7 @@ async def wait(
             try:
                 return _decode(journal, entry, sources)
             except (RunFailed, ResultInvalid) as error:
-                journal.compensation.record_failure(name, error, branch)
+                journal.failures.record(name, error, branch)
                 raise
             except _Mismatch as mismatch:
                 reason = str(mismatch)
@@ -125,7 +125,7 @@ async def _complete(
     # A handler that waits for many runs would otherwise query each of them whenever one finishes.
     is_current = not messages and set(journal.unchanged.pop(name, ())) == set(runs)
     while name not in journal.entries or journal.entries[name].state == PENDING:
-        course = await journal.admit(name, WAIT, branch)
+        course = journal.admit(name, WAIT, branch)
         is_ahead = course is Course.PASS
         if course is Course.SKIP or (is_ahead and is_current and not runs and journal.position.bypass(WAIT)):
             return False
@@ -142,7 +142,7 @@ async def _complete(
             is_current = False
         else:
             entry = entry._replace(seq=journal.next_seq(), hidden_fields=hidden_fields)
-            # A canceled run must not take a message, unless it is already compensating.
+            # A canceled run must not take a message, unless it has already received the cancellation.
             request = Wait(
                 entry, messages, runs, is_new, is_due, is_cancelable=not (branch.has_seen_cancel or is_ahead)
             )

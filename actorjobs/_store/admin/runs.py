@@ -528,7 +528,7 @@ class RunStore(Repository):
             raise RunStateConflict(
                 f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
                 "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
-                "that run first. To stop a waiting run, cancel it. A run that may have compensated keeps its "
+                "that run first. To stop a waiting run, cancel it. A run that has compensated keeps its "
                 "idempotency key until its retention ends. To dismiss such a dead letter, force-cancel it."
             )
 

@@ -1,4 +1,4 @@
-"""Traverse the dependency graph of runs and batches, and the lineage of runs.
+"""Traverse the dependency graph of runs and batches.
 
 A run can depend on runs and batches. A batch depends on its runs and its child batches.
 """
@@ -6,7 +6,7 @@ A run can depend on runs and batches. A batch depends on its runs and its child 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from sqlalchemy import (
@@ -23,18 +23,7 @@ from sqlalchemy import (
     text,
 )
 
-from actorjobs._model.journal import (
-    COMPENSATION_ROLES,
-    GENERATED_KEY,
-    RESPONSE_ROLES,
-    Entry,
-    Role,
-    StepKind,
-    follows,
-    step_digest,
-)
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
-from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import among, force_index, is_found
 from actorjobs._store.schema.tables import (
@@ -48,7 +37,6 @@ from actorjobs._store.schema.tables import (
     steps,
     waits,
 )
-from actorjobs._store.sql.rows import Row, follow_links, sanitize_row
 from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 500
@@ -301,107 +289,3 @@ class Upstream:
 
     def _step(self, ids: Iterable[str]) -> set[str]:
         return {target for source in ids for target in self._edges.get(source, ())}
-
-
-# Compensations in a run's ancestors and descendants
-
-_LINKS = ("parent", "replay_of", "replayed_as")
-_RUNS = select(*runs.c["id", *_LINKS, "idempotency_key", "deduplication_key"])
-
-
-def has_role(roles: Collection[Role]) -> ColumnElement[bool]:
-    """Build the SQL condition that an entry in a run's journal has one of these roles."""
-    matches = steps.c.run_id == runs.c.id, steps.c.role.in_(sorted(role.value for role in roles))
-    return is_found(select(steps.c.name).where(*matches))
-
-
-def find_compensated_descendants(
-    connection: Connection, run_ids: Collection[str], roles: Collection[Role] = RESPONSE_ROLES
-) -> dict[str, dict[str, str]]:
-    """Per run, map each child whose keys derive from the run's to a run in its subtree with these roles."""
-    found: dict[str, dict[str, str]] = {run_id: {} for run_id in run_ids}
-    query = select(runs.c.id, runs.c.parent, has_role(roles).label("has_role"))
-    query = query.where(runs.c.parent.is_not(None), runs.c.idempotency_key.startswith(GENERATED_KEY))
-    level = {run_id: (run_id, "") for run_id in run_ids}  # The root and the child that lead to each run.
-    while level:
-        parents = level
-        level = {}
-        for row in fetch_among(connection, query, runs.c.parent, parents):
-            root, child = parents[row["parent"]]
-            if row["id"] != root:
-                level[row["id"]] = root, child or row["id"]
-                if row["has_role"]:
-                    found[root][child or row["id"]] = row["id"]
-    return found
-
-
-class Lineage:
-    """The ancestors and children of runs."""
-
-    def __init__(self, context: StoreContext, connection: Connection) -> None:
-        self._context = context
-        self._connection = connection
-        self._runs: dict[str, Row] = {}
-        self._journals = defaultdict[str, dict[str, Entry]](dict)
-        """The entries by `step_digest` of each run in which a step has responded to an error."""
-
-    def find_compensated_ancestors(self, run_ids: Iterable[str]) -> dict[str, str]:
-        """Return, by run ID, an ancestor that may have undone what the run relies on."""
-        children = fetch_among(self._connection, _RUNS.where(runs.c.parent.is_not(None)), runs.c.id, run_ids)
-        self._load(children)
-        return {child["id"]: ancestor for child in children if (ancestor := self._find_ancestor(child))}
-
-    def find_compensating_children(self, run_ids: Iterable[str]) -> defaultdict[str, list[str]]:
-        """Return, by run ID, the unsuccessful runs that the run's compensation has dispatched."""
-        query = _RUNS.where(runs.c.parent.is_not(None), runs.c.state != RunState.SUCCEEDED.value).order_by(runs.c.id)
-        children = fetch_among(self._connection, query, runs.c.parent, run_ids)
-        self._load(children)
-        found = defaultdict[str, list[str]](list)
-        for child in children:
-            if (origin := self._find_origin(child["parent"], child)) and origin.role in COMPENSATION_ROLES:
-                found[child["parent"]].append(child["id"])
-        return found
-
-    def _load(self, rows: Sequence[Row]) -> None:
-        """Load the ancestors and replays of these runs, level by level, and their journals."""
-        while ids := {row[link] for row in rows for link in _LINKS if row[link]}.difference(self._runs):
-            rows = fetch_among(self._connection, _RUNS, runs.c.id, ids)
-            self._runs |= {row["id"]: row for row in rows}
-        responded = self._context.fetch_by_id(self._connection, _RUNS.where(has_role(RESPONSE_ROLES)), self._runs)
-        for stored in fetch_among(self._connection, select(steps), steps.c.run_id, responded):
-            row = sanitize_row(steps, self._context.cipher.decrypt_row(stored))[0]
-            digest = step_digest(responded[row["run_id"]]["deduplication_key"] or row["run_id"], row["name"])
-            self._journals[row["run_id"]][digest] = Entry(*(row[name] for name in Entry._fields))
-
-    def _find_ancestor(self, child: Row) -> str | None:
-        visited: set[str] = set()
-        while child["parent"] and child["id"] not in visited and (parent := self._runs.get(child["parent"])):
-            visited.add(child["id"])
-            for run in follow_links(self._runs, parent, "replayed_as").values():
-                origin = self._find_origin(run["id"], child)
-                if origin is not None and origin.role in RESPONSE_ROLES:
-                    return None
-                child_ids = follow_links(self._runs, child, "replay_of")
-                if _may_have_undone(self._journals[run["id"]].values(), origin, child_ids):
-                    return str(run["id"])
-            child = parent
-        return None
-
-    def _find_origin(self, parent_id: str, child: Row) -> Entry | None:
-        """Return the entry that dispatched a child, if it is known."""
-        journal = self._journals[parent_id]
-        for run in follow_links(self._runs, child, "replay_of").values():
-            digest = (run["idempotency_key"] or "").partition(":")[2].partition(":")[0]
-            dispatches = (entry for entry in journal.values() if entry.kind == StepKind.DISPATCH)
-            naming = (entry for entry in dispatches if run["id"] in (entry.result or ""))
-            if origin := journal.get(digest) or next(naming, None):
-                return origin
-        return None
-
-
-def _may_have_undone(journal: Collection[Entry], origin: Entry | None, child_ids: Collection[str]) -> bool:
-    if any(entry.role in COMPENSATION_ROLES for entry in journal):
-        return True
-    if any(entry.role == Role.RAISED and entry.other_run in child_ids for entry in journal):
-        return False  # The parent still needs the child.
-    return any(entry.role == Role.HANDLED and (origin is None or follows(entry, origin)) for entry in journal)

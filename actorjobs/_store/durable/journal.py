@@ -16,7 +16,6 @@ from actorjobs._model.claims import Claim, Fence, Settlement
 from actorjobs._model.journal import (
     STEP_KINDS,
     Entry,
-    Recovery,
     Snapshot,
     StepKind,
     StepRecord,
@@ -24,6 +23,7 @@ from actorjobs._model.journal import (
     Wait,
     WaitResult,
 )
+from actorjobs._model.recovery import Recovery
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import (

@@ -12,28 +12,30 @@ from sqlalchemy import ColumnElement, Connection, insert, select, update
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import (
-    COMPENSATION_ROLES,
-    FORCE_ADVICE,
     GENERATED_KEY,
-    RESPONSE_ROLES,
     STEP_KINDS,
+    UNSUCCESSFUL,
     Entry,
-    Recovery,
     Role,
     StepKind,
     StepState,
-    are_concurrent,
-    decide_recovery,
     follows,
-    is_followed,
     step_digest,
 )
 from actorjobs._model.lifecycle import REOPENABLE
+from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import detach_batches
-from actorjobs._store.dependencies.graph import Lineage, find_compensated_descendants, find_journaled, has_role
+from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import find_current_holders
+from actorjobs._store.durable.compensations import (
+    HAS_COMPENSATED,
+    IS_COMPENSATION,
+    find_compensated_ancestors,
+    find_compensated_descendants,
+    find_compensating_children,
+)
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.durable.waits import unregister
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_rows, update_runs
@@ -46,9 +48,7 @@ from actorjobs.errors import InvalidOption, RunStateConflict
 _ID_TIMESTAMP_LENGTH = 18
 _RENEWED = ".renewed"
 """The suffix of the `deduplication_key` of a run that starts over after a compensation."""
-_IS_COMPENSATION = steps.c.role.in_(sorted(role.value for role in COMPENSATION_ROLES))
-_UNSUCCESSFUL = (StepState.FAILED.value, StepState.CANCELED.value)
-_REOPENED = {"state": StepState.PENDING.value, "failures": 0, "error": None, "started_at": None}
+_REOPENED = {"state": StepState.PENDING.value, "failures": 0, "error": None, "started_at": None, "role": None}
 """The changes that give a step all of its tries again. It keeps its checkpoint.
 
 The step also needs a due time, because a pending step without one has a try in progress.
@@ -56,27 +56,16 @@ A sleep keeps its own.
 """
 
 
-class _Position(NamedTuple):
-    name: str
-    kind: str
-    state: str
-    seq: int
-    branch: str
-    role: str | None
-    due_at: datetime | None
-    at: datetime
-
-
 class _Plan(NamedTuple):
     """The entries to delete, and those to make pending again."""
 
-    removed: Sequence[_Position]
-    reopened: Sequence[_Position]
+    removed: Sequence[Entry]
+    reopened: Sequence[Entry]
 
 
 def load_recovery(context: StoreContext, connection: Connection, run_id: str) -> Recovery:
     """Return the ways in which a run may be recovered."""
-    ancestor = Lineage(context, connection).find_compensated_ancestors([run_id]).get(run_id)
+    ancestor = find_compensated_ancestors(context, connection, [run_id]).get(run_id)
     return _Recoveries(context, connection, [run_id]).decide(run_id, ancestor)
 
 
@@ -85,17 +74,16 @@ class _Recoveries:
 
     def __init__(self, context: StoreContext, connection: Connection, run_ids: Collection[str]) -> None:
         self.journaled = find_journaled(connection, run_ids)
-        self._entries = defaultdict[str, list[Entry]](list)
+        self._entries = _load_decisive_entries(connection, self.journaled)
         self._raised = defaultdict[str, list[str]](list)
-        fields = ("name", "kind", "state", "role", "other_run")
-        query = select(*steps.c["run_id", *fields]).where(steps.c.role.is_not(None)).order_by(steps.c.seq)
-        rows = [sanitize_row(steps, row)[0] for row in fetch_among(connection, query, steps.c.run_id, self.journaled)]
-        for row in rows:
-            self._entries[row["run_id"]].append(Entry(**{name: row[name] for name in fields}))
-            if row["role"] == Role.RAISED and row["other_run"]:
-                self._raised[row["run_id"]].append(row["other_run"])
-        compensated = {row["run_id"] for row in rows if row["role"] in COMPENSATION_ROLES}
-        self._compensating = Lineage(context, connection).find_compensating_children(compensated)
+        compensated: set[str] = set()
+        for run_id, entries in self._entries.items():
+            self._raised[run_id] = [
+                entry.other_run for entry in entries if entry.role == Role.RAISED and entry.other_run
+            ]
+            if any(entry.is_compensation for entry in entries):
+                compensated.add(run_id)
+        self._compensating = find_compensating_children(context, connection, compensated)
         self._holders = find_current_holders(
             context, connection, chain(*self._raised.values(), *self._compensating.values())
         )
@@ -121,14 +109,12 @@ class _Recoveries:
 
 
 def guards_undone_keys() -> ColumnElement[bool]:
-    """Build the SQL condition that a run may have compensated, and is a replay or has a key.
+    """Build the SQL condition that a run has compensated, and is a replay or has a key.
 
     Without the run, another replay or dispatch would reuse the keys of undone steps.
     """
-    has_failed = runs.c.state.in_(sorted(state.value for state in REOPENABLE))
-    may_have_compensated = has_role(COMPENSATION_ROLES) | (has_failed & has_role([Role.HANDLED]))
     shares_keys = runs.c.replay_of.is_not(None) | ~runs.c.idempotency_key.startswith(GENERATED_KEY)
-    return shares_keys & may_have_compensated
+    return shares_keys & HAS_COMPENSATED
 
 
 def check_retries(
@@ -137,21 +123,18 @@ def check_retries(
     """Return an error by run ID for each locked run whose journal or ancestor forbids a retry."""
     errors: dict[str, RunStateConflict] = {}
     retried = set(run_ids)
-    ancestors = Lineage(context, connection).find_compensated_ancestors(run_ids)
+    ancestors = find_compensated_ancestors(context, connection, run_ids)
     recoveries = _Recoveries(context, connection, run_ids)
     # Children come before their parents.
     for run_id in sorted({*recoveries.journaled, *ancestors}, reverse=True):
         recovery = recoveries.decide(run_id, ancestors.get(run_id), retried)
-        removed = () if from_step is None else _plan(connection, run_id, from_step).removed
-        if not recovery.allows_retry(from_step):
-            advice = recovery.advice
-        elif handled := [entry.name for entry in removed if entry.role == Role.HANDLED and entry.name != from_step]:
-            advice = f"Step {handled[0]!r} responded to an error, and may have undone earlier steps. {FORCE_ADVICE}"
-        else:
+        if recovery.allows_retry(from_step):
             continue
+        if from_step is not None:
+            _plan(connection, run_id, from_step)  # An unknown step is the more useful error.
         retried.discard(run_id)
         start = "" if from_step is None else f" from step {from_step!r}"
-        errors[run_id] = RunStateConflict(f"Run {run_id} cannot be retried{start}. {advice}")
+        errors[run_id] = RunStateConflict(f"Run {run_id} cannot be retried{start}. {recovery.advice}")
     return errors
 
 
@@ -183,7 +166,7 @@ def plan_replays(
     last_ids = {holder["id"] for holder in holders.values()}
     # A dispatch is a new request, which may come from an ancestor that is starting over.
     children = {index: run_id for index, (run_id, new, _) in successions.items() if new.replay_of and new.parent}
-    ancestors = Lineage(context, connection).find_compensated_ancestors(children.values())
+    ancestors = find_compensated_ancestors(context, connection, children.values())
     recoveries = _Recoveries(context, connection, last_ids)
     rows = context.fetch_by_id(
         connection, select(runs.c.id, runs.c.deduplication_key), {*holders, *last_ids}, latest=True
@@ -204,7 +187,7 @@ def _plan_replay(
     is_replay = successor.replay_of is not None
     if not recovery.can_replay:
         return ReplayRefused(f"Run {last_id} cannot be repeated by a new run. {recovery.advice}")
-    # The "compensation" may have been only an alert, so repeating every effect takes a deliberate decision.
+    # A compensation may have undone only some steps, so repeating every effect takes a deliberate decision.
     if recovery.starts_over and not (is_key_expired or (is_replay and successor.replay_if is None)):
         return ReplayRefused(f"Run {last_id} must be replayed individually. {recovery.advice}")
     from_step = successor.replay_from
@@ -225,18 +208,31 @@ def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
     """Restore the cancellation of retried runs that were dead-lettered on their way to it."""
     failed = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and row["cancel_requested_at"]}
     is_waiting = steps.c.state == StepState.PENDING.value
-    query = select(steps.c.run_id).where(among(steps.c.run_id, failed), is_waiting | _IS_COMPENSATION).distinct()
+    query = select(steps.c.run_id).where(among(steps.c.run_id, failed), is_waiting | IS_COMPENSATION).distinct()
     run_ids = connection.scalars(query) if failed else ()
     update_runs(
         connection, {run_id: {"cancel_requested_at": failed[run_id]["cancel_requested_at"]} for run_id in run_ids}
     )
 
 
-def _load_journals(connection: Connection, run_ids: Iterable[str]) -> Mapping[str, list[_Position]]:
-    journals = defaultdict[str, list[_Position]](list)
-    for stored in fetch_among(connection, select(*steps.c["run_id", *_Position._fields]), steps.c.run_id, run_ids):
+def _load_decisive_entries(connection: Connection, run_ids: Iterable[str]) -> Mapping[str, list[Entry]]:
+    """Return the entries that `decide_recovery` needs, by run ID."""
+    journals = _load_journals(connection, run_ids, steps.c.role.is_not(None) | IS_COMPENSATION)
+    compensated = [run_id for run_id, entries in journals.items() if any(entry.is_compensation for entry in entries)]
+    return journals | _load_journals(connection, compensated)
+
+
+def _load_journals(
+    connection: Connection, run_ids: Iterable[str], *conditions: ColumnElement[bool]
+) -> defaultdict[str, list[Entry]]:
+    """Load entries in order, without their values, and with the due time to reopen them with."""
+    fields = ("name", "kind", "state", "seq", "branch", "role", "other_run")
+    query = select(*steps.c["run_id", "due_at", "at", *fields]).where(*conditions).order_by(steps.c.seq)
+    journals = defaultdict[str, list[Entry]](list)
+    for stored in fetch_among(connection, query, steps.c.run_id, run_ids):
         row = sanitize_row(steps, stored)[0]
-        journals[row["run_id"]].append(_Position(*(row[name] for name in _Position._fields)))
+        due_at = row["due_at"] if row["kind"] == StepKind.SLEEP else row["at"]
+        journals[row["run_id"]].append(Entry(due_at=due_at, **{name: row[name] for name in fields}))
     return journals
 
 
@@ -244,10 +240,10 @@ def _plan(connection: Connection, run_id: str, from_step: str | None, *, force: 
     return _plan_journal(_load_journals(connection, [run_id])[run_id], run_id, from_step, force=force)
 
 
-def _plan_journal(journal: list[_Position], run_id: str, from_step: str | None, *, force: bool = False) -> _Plan:
+def _plan_journal(journal: list[Entry], run_id: str, from_step: str | None, *, force: bool = False) -> _Plan:
     """Decide which entries a retry or a replay repeats.
 
-    A failure that the handler has reacted to must stay, because later entries depend on
+    A failure that the handler has moved past must stay, because later entries depend on
     it. Only `from_step` can undo those entries.
 
     Raises:
@@ -256,33 +252,13 @@ def _plan_journal(journal: list[_Position], run_id: str, from_step: str | None, 
     start = next((entry for entry in journal if entry.name == from_step), None)
     if from_step is not None and start is None:
         raise InvalidOption(f"Run {run_id} has no step {from_step!r}. Use `actorjobs runs show {run_id}` to list them.")
-    journal.sort(key=lambda entry: entry.seq)
     removed = [entry for entry in journal if start is not None and (entry is start or follows(entry, start))]
     undone = set(removed)
     kept = [entry for entry in journal if entry not in undone]
-    latest = {entry.branch: entry for entry in journal}.values()
-    latest_kept = {entry.branch: entry for entry in kept}.values()
-
-    def is_handled(entry: _Position) -> bool:
-        # Undoing a compensation also reopens the sibling branches that it has followed.
-        is_sibling = start is not None and are_concurrent(entry.branch, start.branch)
-        return is_followed(entry, latest_kept if is_sibling else latest)
-
-    # Once a branch has compensated for a cancellation, its siblings must stay canceled too.
-    compensated = {entry.branch for entry in kept if entry.state == StepState.CANCELED and is_handled(entry)}
-    is_compensating = any(entry.role in COMPENSATION_ROLES for entry in (kept if force else journal))
-
-    def is_repeated(entry: _Position) -> bool:
-        if entry.role in (Role.RAISED, Role.STALLED) and entry.state != StepState.PENDING:
-            return True
-        if entry.state not in _UNSUCCESSFUL or is_handled(entry):
-            return False
-        if is_compensating:  # The failures that led to the compensation must lead there again.
-            return entry.role in COMPENSATION_ROLES
-        return entry.state == StepState.FAILED or not any(are_concurrent(entry.branch, other) for other in compensated)
-
-    reopened: list[_Position] = []
-    for entry in filter(is_repeated, kept):
+    endings = [entry for entry in find_endings(kept) if start is None or not follows(start, entry)]
+    compensations = [entry for entry in (kept if force else journal) if entry.is_compensation]
+    reopened: list[Entry] = []
+    for entry in select_repeatable(endings, compensations):
         if entry.kind == StepKind.WAIT:  # It gets a new timeout.
             removed.append(entry)
         else:
@@ -292,7 +268,7 @@ def _plan_journal(journal: list[_Position], run_id: str, from_step: str | None, 
 
 def reopen_journals(connection: Connection, run_ids: Sequence[str]) -> None:
     """Reopen the entries whose failures, cancellations, or timeouts ended these runs."""
-    is_setback = steps.c.state.in_(_UNSUCCESSFUL) | steps.c.role.is_not(None)
+    is_setback = steps.c.state.in_(UNSUCCESSFUL) | steps.c.role.is_not(None)
     query = select(steps.c.run_id).where(among(steps.c.run_id, run_ids), is_setback).distinct()
     journals = _load_journals(connection, connection.scalars(query))
     # These plans remove only waits, which have no keys to release.
@@ -314,12 +290,12 @@ def rewind(connection: Connection, run_id: str, from_step: str | None, *, force:
     repeated = [entry.name for entry in plan.removed if entry.state == StepState.DONE]
     start = next((entry for entry in plan.removed if entry.name == from_step), None)
     if start is not None and force:
-        _clear_responses(connection, run_id, start)
-    elif start is not None and start.role in RESPONSE_ROLES:
+        _clear_compensations(connection, run_id, start)
+    elif start is not None and start.is_compensation:
         # Deleting the entry would also delete the record that the run is compensating.
         plan = _Plan([entry for entry in plan.removed if entry is not start], [*plan.reopened, start])
     if repeated:
-        _release_keys(connection, run_id, repeated, force=force)
+        _release_keys(connection, run_id, repeated)
     _apply_plans(connection, {run_id: plan})
     return {entry.name for entry in plan.removed}
 
@@ -339,14 +315,14 @@ def _apply_plans(connection: Connection, plans: Mapping[str, _Plan]) -> None:
     )
 
 
-def _clear_responses(connection: Connection, run_id: str, start: _Position) -> None:
-    """Let the handler bypass the steps before `start` that responded to an error."""
-    rows: Any = connection.execute(select(*steps.c["name", "seq", "branch", "role"]).where(steps.c.run_id == run_id))
-    names = [row.name for row in rows if row.role in RESPONSE_ROLES and follows(start, row)]
-    update_rows(connection, steps, (({"run_id": run_id, "name": name}, {"role": None}) for name in names))
+def _clear_compensations(connection: Connection, run_id: str, start: Entry) -> None:
+    """Turn the compensations before `start` into plain steps, which the handler may bypass."""
+    compensations = _load_journals(connection, [run_id], IS_COMPENSATION)[run_id]
+    keys = [{"run_id": run_id, "name": entry.name} for entry in compensations if follows(start, entry)]
+    update_rows(connection, steps, ((key, {"kind": StepKind.STEP.value, "role": None}) for key in keys))
 
 
-def _release_keys(connection: Connection, run_id: str, names: Sequence[str], *, force: bool = False) -> None:
+def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> None:
     """Free the keys of the runs and batches that these steps created, so they get new ones."""
     run = connection.execute(select(runs.c.namespace, runs.c.deduplication_key).where(runs.c.id == run_id)).one()
     digests = {step_digest(run.deduplication_key or run_id, name) for name in names}
@@ -357,11 +333,10 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str], *, 
 
     children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
     released = [child_id for child_id, key in children if is_released(key)]
-    roles = COMPENSATION_ROLES if force else RESPONSE_ROLES
-    descendants = find_compensated_descendants(connection, [run_id], roles)[run_id]
+    descendants = find_compensated_descendants(connection, [run_id])[run_id]
     if compensated := [descendants[child_id] for child_id in released if child_id in descendants]:
         raise RunStateConflict(
-            f"Run {run_id} cannot repeat run {min(compensated)} with the same keys, because that run may have "
+            f"Run {run_id} cannot repeat run {min(compensated)} with the same keys, because that run has "
             "compensated. Recover that run, and then retry this one."
         )
     update_runs(connection, {child_id: {"idempotency_key": None} for child_id in released})
@@ -413,8 +388,8 @@ def copy_journal(context: StoreContext, connection: Connection, from_step: str, 
     _release_keys(connection, replay_id, [entry.name for entry in plan.removed if entry.state == StepState.DONE])
 
 
-def _reopened(entry: _Position) -> dict[str, Any]:
-    return {**_REOPENED, "due_at": entry.due_at if entry.kind == StepKind.SLEEP else entry.at}
+def _reopened(entry: Entry) -> dict[str, Any]:
+    return {**_REOPENED, "due_at": entry.due_at}
 
 
 def end_timers(connection: Connection, run_ids: Sequence[str], due: datetime, *, wake: bool) -> None:

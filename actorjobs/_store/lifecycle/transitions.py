@@ -9,12 +9,11 @@ from typing import Any
 from sqlalchemy import Connection, case, literal, select
 
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._model.journal import RESPONSE_ROLES
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition
 from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events, sanitize_text
 from actorjobs._store.dependencies.batches import reopen_batches
-from actorjobs._store.dependencies.graph import find_journaled, has_role
+from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import (
     CascadeReason,
     block_again,
@@ -22,6 +21,7 @@ from actorjobs._store.dependencies.successors import (
     reopened_values,
     restore_dependents,
 )
+from actorjobs._store.durable.compensations import HAS_COMPENSATED
 from actorjobs._store.durable.wakeups import wake
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
@@ -60,7 +60,7 @@ def cancel(
 
     A run with a journal is woken so that it can compensate, unless `force` is set. A
     dead letter that holds its `Ordered` key is canceled too, which frees the key. With
-    `force`, so is a dead letter that may have compensated, which cannot always be deleted.
+    `force`, so is a dead letter that has compensated, which cannot always be deleted.
     `single` means that the caller named one run, so the run that it superseded is reopened.
 
     Returns:
@@ -73,7 +73,7 @@ def cancel(
     finished = [row for row in waiting if row["id"] not in suspended] + list(filter(is_holder, rows))
     dead = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and not is_holder(row)}
     if force and dead:
-        query = select(runs.c.id).where(among(runs.c.id, dead), has_role(RESPONSE_ROLES))
+        query = select(runs.c.id).where(among(runs.c.id, dead), HAS_COMPENSATED)
         finished += [dead[run_id] for run_id in connection.scalars(query)]
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]

@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0007"
+HEAD = "0008"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"

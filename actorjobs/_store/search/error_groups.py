@@ -9,14 +9,17 @@ from typing import Any
 
 from sqlalchemy import Connection, func, select
 
-from actorjobs._model.journal import Entry, decide_recovery
+from actorjobs._model.journal import Entry, StepKind
+from actorjobs._model.recovery import decide_recovery
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.reports import ErrorGroup
+from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import FAILING, build_condition
 from actorjobs._store.search.statistics import floor
+from actorjobs._store.sql.rows import sanitize_row
 
 ALL = RunFilter()
 MAX_GROUPS = 200
@@ -85,11 +88,15 @@ class ErrorGroups(Repository):
 
 def _find_resumable(connection: Connection, run_ids: Sequence[str]) -> set[str]:
     """Return the runs that have a journal, and do not have to start over."""
-    journals: dict[str, list[Entry]] = {}
-    query = select(steps.c.run_id, steps.c.role).where(steps.c.run_id.in_(run_ids)).distinct()
-    for run_id, role in connection.execute(query):
-        journals.setdefault(run_id, []).append(Entry("", "", role=role))
-    return {run_id for run_id, entries in journals.items() if not decide_recovery(entries).starts_over}
+    kinds = fetch_among(connection, select(steps.c.run_id, steps.c.kind).distinct(), steps.c.run_id, run_ids)
+    journals = {row["run_id"]: list[Entry]() for row in kinds}
+    compensated = [row["run_id"] for row in kinds if row["kind"] == StepKind.COMPENSATION]
+    fields = ("name", "kind", "state", "seq", "branch", "role")
+    query = select(*steps.c["run_id", *fields]).order_by(steps.c.seq)
+    for stored in fetch_among(connection, query, steps.c.run_id, compensated):
+        row = sanitize_row(steps, stored)[0]
+        journals[row["run_id"]].append(Entry(**{name: row[name] for name in fields}))
+    return {run_id for run_id, entries in journals.items() if decide_recovery(entries).can_retry}
 
 
 def _min_id_at(at: datetime) -> str:

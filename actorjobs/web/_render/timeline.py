@@ -11,7 +11,7 @@ from markupsafe import Markup
 
 from actorjobs._admin.diagnostics.explain import find_resumptions, format_duration
 from actorjobs._admin.diagnostics.journal import find_open_entries
-from actorjobs._model.journal import StepKind, StepRecord, StepState
+from actorjobs._model.journal import STEP_KINDS, StepKind, StepRecord, StepState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState
 from actorjobs.web._render import charts
@@ -254,7 +254,7 @@ def _build_nested_rows(
 
     An entry records only its latest try, so a step appears in the attempt of that try.
     """
-    steps = [step for step in records.steps if step.kind in (StepKind.STEP, StepKind.DISPATCH)]
+    steps = [step for step in records.steps if step.kind in STEP_KINDS]
     cached = [step.name for step in steps if step.state is StepState.DONE and step.attempt < attempt.number]
     if cached:
         more = f" and {len(cached) - 3} more" if len(cached) > 3 else ""

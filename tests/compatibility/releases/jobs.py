@@ -110,7 +110,7 @@ async def trip(ctx: aj.DurableContext) -> None:
     try:
         await ctx.step("pay", record, "pay")
     except aj.StepFailed:
-        await ctx.step("unbook", record, "unbook")
+        await ctx.compensate("unbook", record, "unbook")
         raise
 
 

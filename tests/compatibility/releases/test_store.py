@@ -123,6 +123,24 @@ async def test_guarantees_of_0_2_still_hold(store_url: str, clock: aj.VirtualClo
     assert jobs.calls == ["transfer 1", "transfer 2"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("store_url", ["v0_2_0"], indirect=True)
+@pytest.mark.parametrize(("state", "role"), [("pending", "compensating"), ("failed", "stalled")])
+async def test_unfinished_compensation_can_be_finished(
+    store_url: str, clock: aj.VirtualClock, state: str, role: str
+) -> None:
+    with closing(sqlite3.connect(store_url.removeprefix("sqlite:///"))) as connection, connection:
+        connection.execute("UPDATE actorjobs_steps SET state = ?, role = ? WHERE name = 'unbook'", (state, role))
+    async with jobs.make_runtime(store_url, clock) as runtime:
+        run = (await read_cases(runtime))["compensated"]
+        with pytest.raises(aj.RunStateConflict, match="unfinished"):
+            await runtime.runs.replay(run.id)
+        await runtime.runs.retry(run.id)
+        await clock.settle()
+        last = (await runtime.runs.steps(run.id))[-1]
+        assert (last.name, last.kind, last.state) == ("unbook", "compensation", "done")
+
+
 @pytest.mark.long
 async def test_running_run_resumes_from_its_checkpoint(store_url: str, client: aj.Runtime) -> None:
     """The run is rescued when the lease of the old worker has expired."""

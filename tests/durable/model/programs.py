@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
@@ -30,6 +29,7 @@ class Step:
     seconds: float = 0
     hangs: bool = False
     dispatches: bool = False
+    compensates: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,10 @@ class Programs:
                 return Wait(name, delay, WAIT_TIMEOUT if delay is None else choose([WAIT_TIMEOUT, None]))
             case kind:
                 size = choose([2, 2, 3]) if kind == "gather" else 2
-                return Compound(kind, name, tuple(self.block(depth + 1) for _ in range(size)))
+                blocks = tuple(self.block(depth + 1) for _ in range(size))
+                if kind not in ("if", "gather"):
+                    blocks = blocks[0], tuple(map(_declare_compensation, blocks[1]))
+                return Compound(kind, name, blocks)
 
     def release(self, block: Block) -> Block:
         """Return a later version of a program, with nodes added, removed, and reordered."""
@@ -98,6 +101,11 @@ class Programs:
             nodes.append(self._node(MAX_DEPTH))
         self._rng.shuffle(nodes)
         return tuple(nodes)
+
+
+def _declare_compensation(node: Node) -> Node:
+    """Turn two of three steps into compensations. The rest stand for alerts and fallbacks."""
+    return replace(node, compensates=True) if isinstance(node, Step) and int(node.name[1:]) % 3 else node
 
 
 def walk(block: Block) -> Iterator[Node]:
@@ -178,8 +186,7 @@ class Reference:
         """The operations that completed in a branch that had not been canceled."""
         self.canceled_again: set[str] = set()
         self.shielded: set[str] = set()
-        """The steps that ran while the program was handling an exception."""
-        self._outer_error = sys.exception()
+        """The compensations that the program has reached."""
         self.ending: tuple[aj.RunState, Any]
         """The final state, with the result or the name of the step that failed."""
         try:
@@ -199,7 +206,7 @@ class Reference:
             self.before_cancel.add(entry_name)
 
     async def step(self, step: Step) -> str:
-        if sys.exception() is not self._outer_error:
+        if step.compensates:
             self.shielded.add(step.name)
         self._begin(step.name, step.name)
         if step.dispatches:
@@ -248,6 +255,8 @@ class AsyncOperations:
         raise NotImplementedError
 
     async def step(self, step: Step) -> str:
+        if step.compensates:
+            return await self.ctx.compensate(step.name, self.work, step)
         return await self.ctx.step(step.name, self.work, step)
 
     async def sleep(self, sleep: Sleep) -> None:

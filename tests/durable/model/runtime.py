@@ -75,6 +75,8 @@ class _SyncOperations:
         return _finish(step, ctx)
 
     async def step(self, step: Step) -> str:
+        if step.compensates:
+            return self._ctx.compensate_sync(step.name, self._work, step)
         return self._ctx.step_sync(step.name, self._work, step)
 
     async def sleep(self, sleep: Sleep) -> None:

@@ -137,7 +137,7 @@ class Simulation:
         self.after_cancel: set[str] = set()
         """The operations that went ahead in an attempt that knew of the cancellation."""
         self._has_bypassed = False
-        """Whether the last attempt has left out a wait that the release added."""
+        """Whether the last attempt has left out a step or wait that the release added."""
         self._was_refused = False
         self._first_program = program
         self._released = released
@@ -237,8 +237,8 @@ class Simulation:
                 await asyncio.sleep(self.rng.choice((0, 1, 30)))
                 continue
             self.owner = None
-            self._has_bypassed = StepKind.WAIT in attempt.journal.position.bypassed
-            self._was_refused = attempt.journal.compensation.refusal is not None
+            self._has_bypassed = bool(attempt.journal.position.bypassed - {StepKind.SLEEP})
+            self._was_refused = attempt.journal.refusal is not None
             result = attempt.journal.conclude(attempt.task.result())
             if isinstance(result, AttemptResult) and result.suspension is not None:
                 await self._stay_suspended(result.delay or 0, result.suspension.awaits, result.suspension.knows_cancel)
@@ -279,7 +279,7 @@ class Simulation:
             return False
         match result:
             case AttemptResult(error=aj.types.ErrorInfo(name="NotDurable", message=message)):
-                return "compensate" in message or "which responded to an error" in message
+                return "compensate" in message
             case AttemptResult(outcome=aj.types.Outcome.SUCCEEDED):
                 return self._has_bypassed and self.is_cancel_requested
             case _:
@@ -304,7 +304,7 @@ class Simulation:
             for name in self.effects.keys() - reference.effects:
                 check(False, f"The handler never learned of the effect of {name}")
             check(not reference.canceled_again, f"A branch was canceled again at {reference.canceled_again}")
-            check(canceled.isdisjoint(reference.shielded), "A step was canceled while handling an exception")
+            check(canceled.isdisjoint(reference.shielded), "A compensation was canceled")
             if len(self.plan) == 1:  # After a crash, a step that may have started is finished first.
                 missed = (self.after_cancel & reference.before_cancel) - reference.shielded
                 check(not missed, f"The cancellation was not delivered at {missed}")

@@ -198,7 +198,7 @@ async def test_handler_compensates_for_a_canceled_agent(sqlite_url: str) -> None
         try:
             await build_agent().run("refund")
         except aj.RunCanceled:
-            await ctx.step("undo", do, "undo")
+            await ctx.compensate("undo", do, "undo")
             raise
 
     finished = await run_to_completion(sqlite_url, handler, deadline=DAY)

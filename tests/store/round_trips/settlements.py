@@ -63,8 +63,8 @@ async def write_journals_and_continue_as_new(trial: Trial) -> None:
     entries = [(claim.fence, Entry("charge", "step", "done")) for claim in claims]
     with trial.measure():
         assert all(await journal.save(entries))
-        await journal.set_roles([(claim.fence, {"charge": "handled"}) for claim in claims])
-        assert {entry.role for entry in await journal.reload(entries)} == {"handled"}
+        await journal.set_roles([(claim.fence, {"charge": "raised"}) for claim in claims])
+        assert {entry.role for entry in await journal.reload(entries)} == {"raised"}
         await finish(trial, claims, Outcome.SUSPENDED, suspension=Suspension(payload="{}"))
     assert not any(await journal.exist([claim.fence for claim in claims]))
 

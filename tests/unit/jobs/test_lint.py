@@ -52,7 +52,7 @@ def run_lint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lint]:
             (tmp_path / "linted" / f"{name}.py").write_text(text, encoding="utf-8")
         monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]
         runtime = aj.Runtime(jobs=[import_module("linted.jobs").handler])
-        return lint(get_definitions(runtime)[name] for name in runtime.job_names)
+        return lint(get_definitions(runtime)[name] for name in runtime.job_names).violations
 
     yield run
     for name in ("linted", "linted.helpers", "linted.jobs"):

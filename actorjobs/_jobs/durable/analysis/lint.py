@@ -1,7 +1,7 @@
 """Find common mistakes in durable handlers by reading their source code.
 
 The analysis follows the context from a handler into the functions of the same package
-that it calls. A finding fails `actorjobs check`, so uncertain cases are not reported.
+that it calls. A violation fails `actorjobs check`, so uncertain cases are not reported.
 """
 
 from __future__ import annotations
@@ -25,13 +25,17 @@ from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid, RunCa
 IGNORE_COMMENT = "# actorjobs: ignore"
 
 _IGNORE = re.compile(r"#\s*actorjobs:\s*ignore\b")
-_STEPS = ("step", "dispatch", "now")
+_STEPS = ("step", "compensate", "dispatch", "now")
 _WAITS = ("sleep", "wait_for", "wait_any")
 _TASK_FUNCTIONS = (asyncio.gather, asyncio.ensure_future, asyncio.wait, asyncio.as_completed, asyncio.shield)
 _TIMEOUT_BLOCKS = (asyncio.timeout, asyncio.timeout_at, anyio.fail_after, anyio.move_on_after)
 _USE_GATHER = "runs operations in a separate task, which is rejected. Use ctx.gather(*coroutines)."
 _USE_TIMEOUT = (
     "cancels operations, which is rejected. Use ctx.options(timeout=...).step(...) or ctx.wait_for(..., timeout=...)."
+)
+_PLAIN_STEP = (
+    "A plain step or dispatch in an `except` block is not a compensation, and a cancellation can skip it. "
+    "If it undoes earlier work, use ctx.compensate(...). Otherwise, use ctx.options(shield=True).step(...)."
 )
 
 _Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
@@ -46,9 +50,17 @@ class Violation:
     message: str
 
 
-def lint(definitions: Iterable[Definition]) -> list[Violation]:
-    """Return the mistakes in the handlers of these jobs, ordered by file and line."""
+class Findings(NamedTuple):
+    """The certain and the possible mistakes in handlers, ordered by file and line."""
+
+    violations: list[Violation]
+    warnings: list[Violation]
+
+
+def lint(definitions: Iterable[Definition]) -> Findings:
+    """Return the mistakes in the handlers of these jobs."""
     violations: set[Violation] = set()
+    warnings: set[Violation] = set()
     for definition in definitions:
         name = _context_parameter(definition)
         source = None if name is None else read_handler(definition)
@@ -56,7 +68,8 @@ def lint(definitions: Iterable[Definition]) -> list[Violation]:
             linter = _Linter(definition)
             linter.check_function(_enter(source, source.tree, {name}), None)
             violations |= linter.violations
-    return sorted(violations)
+            warnings |= linter.warnings
+    return Findings(sorted(violations), sorted(warnings))
 
 
 def _context_parameter(definition: Definition) -> str | None:
@@ -166,6 +179,7 @@ class _Linter:
 
     def __init__(self, definition: Definition) -> None:
         self.violations: set[Violation] = set()
+        self.warnings: set[Violation] = set()
         self._is_durable = definition.is_durable
         self._seen: set[tuple[_Function, _Loop | None]] = set()
         self._has_own_tasks = False
@@ -207,6 +221,9 @@ class _Linter:
                 self._visit_with(function, node, loop)
             case ast.Try() | ast.TryStar():
                 self._check_except(function, node)
+                for handler in node.handlers:
+                    if self._is_durable and any(isinstance(child, ast.Raise) for child in _unscoped(handler)):
+                        self._warn_about_plain_steps(function, handler.body, set())
                 # If a handler falls through, the loop continues even though the body ends in `break`.
                 is_retry = loop is not None and not all(_exits(handler.body) for handler in node.handlers)
                 if loop is not None and loop.can_exit and not is_retry and _exits(node.orelse + node.finalbody):
@@ -318,6 +335,21 @@ class _Linter:
                     f"`except {ast.unparse(caught)}` never matches, because a failed step raises StepFailed. "
                     f"Use `except aj.StepFailed as error:` and test error.matches({names}).",
                 )
+
+    def _warn_about_plain_steps(self, function: _Function, block: Sequence[ast.stmt], seen: set[_Function]) -> None:
+        for call in (node for statement in block for node in _unscoped(statement) if isinstance(node, ast.Call)):
+            if _IGNORE.search(function.source.text(call)):
+                continue
+            if function.operation(call) in ("step", "dispatch") and not _is_shielded(call):
+                self.warnings.add(Violation(function.source.path, call.lineno, _PLAIN_STEP))
+            elif (callee := function.callee(call)) is not None and callee not in seen:
+                seen.add(callee)
+                self._warn_about_plain_steps(callee, callee.tree.body, seen)
+
+
+def _is_shielded(call: ast.Call) -> bool:
+    options = (node for node in ast.walk(call.func) if isinstance(node, ast.keyword))
+    return any(option.arg == "shield" and ast.unparse(option.value) != "False" for option in options)
 
 
 def _is_among(value: object, candidates: Sequence[object]) -> bool:

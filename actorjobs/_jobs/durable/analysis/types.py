@@ -24,7 +24,7 @@ _Codecs: TypeAlias = "defaultdict[str, list[TypeCodec | None]]"
 def has_user_value(step: StepRecord) -> bool:
     """Return `True` if the record holds a step's result or a received message."""
     is_message = step.kind is StepKind.WAIT and step.source is not None and step.other_run is None
-    return step.state is StepState.DONE and (step.kind is StepKind.STEP or is_message)
+    return step.state is StepState.DONE and (step.kind in (StepKind.STEP, StepKind.COMPENSATION) or is_message)
 
 
 class StepTypes:
@@ -81,7 +81,7 @@ class StepTypes:
                     pass
 
     def _add_call(self, source: Source, method: str, name: ast.expr, arguments: Sequence[ast.expr]) -> None:
-        if method == "step" and arguments:
+        if method in ("step", "compensate") and arguments:
             _add(self._steps, name, lambda: return_codec(source.evaluate(arguments[0])))
         elif method == "now":
             _add(self._steps, name, lambda: type_codec(datetime))

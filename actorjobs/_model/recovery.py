@@ -1,0 +1,183 @@
+"""Decide from a run's journal what a retry repeats, and how the run may be recovered."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from actorjobs._model.journal import (
+    STEP_KINDS,
+    UNSUCCESSFUL,
+    Entry,
+    Role,
+    StepState,
+    are_concurrent,
+    follows,
+    is_followed,
+)
+
+_FORCE_ADVICE = (
+    "If you have verified that nothing before a step was undone, you can force a retry from that step "
+    "(--from-step with --force). The repeated steps keep their idempotency keys."
+)
+"""The override is not formatted as a command, because it is unsafe to run unchecked."""
+_REPLAY_ADVICE = "`runs replay` starts over with new idempotency keys, and repeats even the steps that were not undone."
+
+
+class Recovery(NamedTuple):
+    """The ways in which an operator may recover a run.
+
+    Attributes:
+        advice: The reason for any restriction, and what to do instead.
+        can_retry: Whether the run may be retried without `from_step`.
+        can_replay: Whether a new run may repeat the run.
+        starts_over: Whether that new run needs an empty journal and new idempotency keys.
+        from_steps: The steps that a retry may start from, or `None` for all of them.
+        after_failure: The plain steps that were recorded after the run's failure.
+    """
+
+    advice: str = ""
+    can_retry: bool = True
+    can_replay: bool = True
+    starts_over: bool = False
+    from_steps: frozenset[str] | None = None
+    after_failure: tuple[str, ...] = ()
+
+    def allows_retry(self, from_step: str | None = None) -> bool:
+        return self.can_retry if from_step is None else self.from_steps is None or from_step in self.from_steps
+
+
+def find_endings(journal: Sequence[Entry]) -> list[Entry]:
+    """Return the entries that ended a run, given its journal in order."""
+    latest = {entry.branch: entry for entry in journal}.values()
+
+    def is_ending(entry: Entry) -> bool:
+        if entry.role is not None:
+            return entry.role == Role.RAISED and entry.state != StepState.PENDING
+        return entry.state in UNSUCCESSFUL and not is_followed(entry, latest)
+
+    endings = list(filter(is_ending, journal))
+    if all(entry.role == Role.RAISED and entry.state == StepState.CANCELED for entry in endings):
+        return endings
+    # While one branch is responding to a cancellation, its siblings must stay canceled too.
+    responding = {entry.branch for entry in set(journal).difference(endings) if entry.state == StepState.CANCELED}
+    return [
+        entry
+        for entry in endings
+        if entry.state != StepState.CANCELED or not any(are_concurrent(entry.branch, other) for other in responding)
+    ]
+
+
+def select_repeatable(endings: list[Entry], compensations: Sequence[Entry]) -> list[Entry]:
+    """Return the endings that a retry can repeat without ignoring a compensation."""
+    is_rolling_back = any(entry.state != StepState.DONE for entry in compensations) or any(
+        entry.state == StepState.CANCELED or is_followed(entry, compensations) for entry in endings
+    )
+    if compensations and is_rolling_back:
+        return [entry for entry in endings if _is_resumable(entry, compensations)]
+    return endings
+
+
+def _is_resumable(entry: Entry, compensations: Sequence[Entry]) -> bool:
+    """Return `True` for an unfinished compensation, the last compensation, or a later operation."""
+    if entry.is_compensation:
+        return entry.state != StepState.DONE or not is_followed(entry, compensations)
+    return any(follows(entry, other) for other in compensations) and not is_followed(entry, compensations)
+
+
+def decide_recovery(
+    entries: Sequence[Entry],
+    *,
+    failed_run: str | None = None,
+    failed_compensation: str | None = None,
+    descendant: str | None = None,
+    ancestor: str | None = None,
+) -> Recovery:
+    """Decide how a run may be retried or replayed.
+
+    Args:
+        entries: The journal, in order. If it has no compensation, the entries that have a
+            role are enough.
+        failed_run: An awaited run that caused the run's failure and has not recovered.
+        failed_compensation: A run that a compensation dispatched, and that has failed.
+        descendant: A run that has compensated, and whose keys derive from the run's.
+        ancestor: An ancestor that has compensated since it dispatched the run.
+
+    Returns:
+        The permitted actions, with advice if there is any restriction.
+    """
+    recovery = _decide_from_journal(entries)
+    is_compensating = not recovery.can_replay
+    if is_compensating:
+        pass  # Nothing may keep a compensation from finishing.
+    elif failed_compensation is not None:
+        advice = (
+            f"Its compensation is incomplete, because run {failed_compensation} has not succeeded. Recover that run. "
+            "If it cannot succeed, undo the remaining effects yourself. "
+            "To start over, dispatch the job with a new idempotency key."
+        )
+        recovery = recovery._replace(advice=advice, can_replay=False)
+    elif ancestor is not None:
+        advice = (
+            f"Its ancestor, run {ancestor}, has compensated, which may have undone the steps that this run relies on. "
+            "Recover that run instead. If nothing was undone, you can also dispatch this job again."
+        )
+        own = frozenset(entry.name for entry in entries if entry.is_compensation and recovery.allows_retry(entry.name))
+        recovery = Recovery(advice, can_retry=False, can_replay=False, from_steps=own)
+    elif descendant is not None and not recovery.starts_over:
+        advice = f"Its descendant, run {descendant}, has compensated, and a replay would reuse that run's keys."
+        recovery = recovery._replace(advice=f"{advice} {recovery.advice or 'Use `runs retry`.'}", can_replay=False)
+    if failed_run is not None and recovery.can_retry and not is_compensating:
+        advice = (
+            f"A retry would only repeat the failure of run {failed_run}. Recover that run, and then retry this one. "
+            "If that run was deleted, retry this one from the step that dispatched it."
+        )
+        if recovery.starts_over and recovery.can_replay:
+            advice += f" Otherwise, {_REPLAY_ADVICE}"
+        recovery = recovery._replace(advice=advice, can_retry=False)
+    steps = (entry.name for entry in entries if entry.role == Role.AFTER_FAILURE and entry.kind in STEP_KINDS)
+    return recovery._replace(after_failure=tuple(steps))
+
+
+def _decide_from_journal(entries: Sequence[Entry]) -> Recovery:
+    if compensations := [entry for entry in entries if entry.is_compensation]:
+        return _decide_after_compensation(entries, compensations)
+    if rejected := [entry.name for entry in entries if entry.role == Role.REJECTED]:
+        advice = (
+            f"A retry would only replay the rejected result of step {rejected[-1]!r}. "
+            f"`runs retry --from-step {shlex.quote(rejected[-1])}` repeats that step and the steps after it."
+        )
+        return Recovery(advice, can_retry=False)
+    return Recovery()
+
+
+def _decide_after_compensation(entries: Sequence[Entry], compensations: Sequence[Entry]) -> Recovery:
+    from_steps = frozenset(entry.name for entry in entries if _is_resumable(entry, compensations))
+    endings = find_endings(entries)
+    repeated = select_repeatable(endings, compensations)
+    incomplete = [entry for entry in compensations if entry.state != StepState.DONE]
+    for entry in incomplete:
+        if entry in repeated or (entry.state == StepState.PENDING and entry.role != Role.REJECTED):
+            advice = (
+                f"Its compensation is unfinished at step {entry.name!r}. `runs retry` finishes it. If the step cannot "
+                f"succeed, undo the remaining effects yourself, and force-cancel the run to dismiss it. {_FORCE_ADVICE}"
+            )
+            return Recovery(advice, can_replay=False, from_steps=from_steps)
+    last = compensations[-1]
+    has_continued = bool(repeated) if endings else is_followed(last, entries)
+    if has_continued and not any(entry.role == Role.REJECTED for entry in entries):
+        advice = f"It has compensated in step {last.name!r}. `runs retry` continues after that step."
+        return Recovery(advice, starts_over=True, from_steps=from_steps)
+    if incomplete:
+        advice = (
+            f"Its compensation is incomplete at step {incomplete[0].name!r}. Undo any remaining effects yourself, or "
+            "retry the run from that step. After that,"
+        )
+    else:
+        advice = (
+            f"It has compensated in step {last.name!r}, so it cannot repeat an earlier operation. "
+            "If the handler has more to do after that step, retry the run from that step."
+        )
+    advice = f"{advice} {_REPLAY_ADVICE} {_FORCE_ADVICE}"
+    return Recovery(advice, can_retry=False, starts_over=True, from_steps=from_steps)
