@@ -34,7 +34,7 @@ REGRESSIONS = {
     "retry after an alert": "outage ship; dispatch order 1; approve 1; advance 200; recover; bulk retry",
     "canceled fallback": "outage receipt; dispatch order 1; cancel 1; recover",
     "deleted dependency": "outage left; dispatch after 1; delete 1 1",
-    "rate beside a new limit": "dispatch rated 1; release add_limit; rollout; dispatch rated 2",
+    "rate with a new limit": "dispatch rated 1; release add_limit; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
     "key of a later generation": "dispatch subscription 1; advance 120; release use_cents; rollout; resend 1",
     "unique link": "enable all_unique; dispatch chain 1; resend 1",

@@ -116,7 +116,9 @@ class JobStore(Repository):
 
     async def register(self, *, worker: bool) -> None:
         """Save this process's optional parameters. Only a worker must succeed."""
-        if self._context.jobs.definitions and await self.transactions.read(self._find_changes):
+        if not self._context.jobs.definitions:
+            return
+        if await self.transactions.read(self._find_changes):
             try:
                 await self._save()
             except StoreUnavailable:

@@ -80,12 +80,12 @@ async def test_two_subscribers_both_receive_an_event(broker: Broker, one_runtime
     async def handle(text: str) -> None: ...
 
     confirm = aj.job("orders:confirm", queue="work", routing_keys=["OrderCreated"])(handle)
-    reserve = aj.job("stock:reserve", queue="other", routing_keys=["OrderCreated"])(handle)
+    reserve = aj.job("stock:reserve", queue="b", routing_keys=["OrderCreated"])(handle)
     async with AsyncExitStack() as stack:
         for jobs in [[confirm, reserve]] if one_runtime else [[confirm], [reserve]]:
             worker = await stack.enter_async_context(broker.runtime(jobs=jobs, queues={}))
         await broker.channel.exchange_declare(broker.namespace, exchange_type="topic", auto_delete=True)
-        await broker.channel.queue_bind(broker.work.removesuffix("work") + "other", broker.namespace, "#")
+        await broker.channel.queue_bind(broker.work.removesuffix("work") + "b", broker.namespace, "#")
         await broker.emit("OrderCreated", BODY, message_id="event-1")
 
         async def have_succeeded() -> bool:
@@ -95,12 +95,12 @@ async def test_two_subscribers_both_receive_an_event(broker: Broker, one_runtime
 
 
 async def test_run_is_never_stored_under_a_routing_key(broker: Broker) -> None:
-    @aj.job("stock:reserve", queue="other", routing_keys=["order.paid"])
+    @aj.job("stock:reserve", queue="b", routing_keys=["order.paid"])
     async def reserve(text: str) -> None: ...
 
     async with broker.runtime(created, reserve):
         await broker.publish("order.paid", BODY)
-        assert "routing_keys of a job on queue 'other'" in await broker.take_reason()
+        assert "routing_keys of a job on queue 'b'" in await broker.take_reason()
         await broker.publish(None, BODY, headers={"actorjobs-job": "order.placed"})
         assert "Expected the name of a job" in await broker.take_reason()
 
