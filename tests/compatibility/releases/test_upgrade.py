@@ -91,9 +91,7 @@ async def test_upgrade_loses_and_repeats_nothing(deployment: Deployment) -> None
     old_worker = await deployment.start(OLD, *WORKER)
     old_producer = await deployment.start(OLD, APP)
     await deployment.wait_for_calls(producer=OLD, worker=OLD)
-    await stop(old_worker)
-    await becomes(lambda: deployment.query("SELECT 1 FROM actorjobs_runs WHERE state = 'queued' LIMIT 1 OFFSET 20"))
-    await stop(old_producer)
+    await stop(old_worker, old_producer)
 
     await deployment.upgrade_schema(NEW)
     assert await (await deployment.start(OLD, *WORKER)).wait() != 0

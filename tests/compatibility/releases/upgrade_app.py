@@ -6,6 +6,7 @@ As a script, it dispatches rounds of work until it receives SIGTERM.
 import asyncio
 import signal
 from itertools import count
+from typing import Any
 
 from sqlalchemy import text
 
@@ -47,7 +48,7 @@ async def workflow(ctx: aj.DurableContext, name: str) -> None:
 runtime = aj.Runtime(jobs=[record, flaky, ledger, workflow], queues={"default": 2, "limited": 2})
 
 
-async def perform_round(number: int) -> None:
+async def dispatch_round(number: int) -> list[aj.RunHandle[Any]]:
     name = f"{aj.__version__} {number}"
     durable = await workflow.dispatch(name)
     runs = [durable, await record.dispatch(f"{name} plain"), await flaky.dispatch(f"{name} retried")]
@@ -57,8 +58,7 @@ async def perform_round(number: int) -> None:
     async with runtime.batch("import", then=record.envelope(f"{name} callback")) as batch:
         await batch.dispatch(record, f"{name} member")
     await runtime.runs.send(durable.id, "resume", "now")
-    for run in runs:
-        await run.result()
+    return runs
 
 
 async def main() -> None:
@@ -69,9 +69,13 @@ async def main() -> None:
         await workflow.options(idempotency_key="suspended", tags=["suspended"]).dispatch("suspended")
         await record.options(unique=aj.Unique(), delay=3600, tags=["unique"]).dispatch("unique")
         for number in count():
-            await perform_round(number)
-            if stopped.is_set():
+            is_last = stopped.is_set()
+            runs = await dispatch_round(number)
+            if is_last:  # This round is the backlog if the worker has already stopped.
                 break
+            for run in runs:
+                while not (stopped.is_set() or (await run.run()).finished_at):
+                    await asyncio.sleep(0.05)
 
 
 if __name__ == "__main__":
