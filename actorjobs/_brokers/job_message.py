@@ -78,8 +78,8 @@ class JobMessage:
         for name in _STORE_FIELDS:
             if getattr(envelope, name):
                 raise StoreRequired(needs_database(f"A dispatch with {name}="))
-        if envelope.unique is not None and envelope.unique.get("on_conflict") == "raise":
-            raise StoreRequired(needs_database('Unique(on_conflict="raise")'))
+        if envelope.unique is not None and envelope.unique.get("on_conflict") in ("raise", "replace"):
+            raise StoreRequired(needs_database(f'Unique(on_conflict="{envelope.unique["on_conflict"]}")'))
         options = {name: getattr(envelope, name) for name in _OPTION_FIELDS & envelope.model_fields_set}
         if relation := tracestate.read_member(envelope.tracestate).relation:
             options["trace"] = relation

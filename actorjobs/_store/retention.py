@@ -33,7 +33,6 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.dependencies.batches import has_needed_member, is_batch_needed, with_callbacks
 from actorjobs._store.dependencies.graph import is_awaited, is_needed
-from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import RunSummary
@@ -114,15 +113,14 @@ class Retention(Repository):
         """Expire up to `limit` waiting runs whose start deadline has passed."""
         now = self._context.now(connection)
         overdue = (
-            select(*(runs.c[name] for name in SUMMARY_COLUMNS), runs.c.namespace, runs.c.unique_digest)
+            select(*(runs.c[name] for name in SUMMARY_COLUMNS))
             .where(runs.c.namespace == self._context.namespace, text(WAITING_SQL), runs.c.expires_at <= now)
             .order_by(runs.c.id)
             .limit(limit)
             .with_for_update(skip_locked=True)
         )
         query = force_index(overdue, runs, "actorjobs_runs_expiring")
-        rows = reinstate_superseded(connection, connection.execute(query).mappings().all())
-        rows = reopen_superseded(connection, rows, now)
+        rows = connection.execute(query).mappings().all()
         values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
         update_all(connection, (row["id"] for row in rows), **values, unique_digest=finished_digest(connection))
         record_events(connection, build_events(rows, "expired", RunState.EXPIRED, now))

@@ -114,8 +114,8 @@ class Store:
         from actorjobs._store.durable.journal import JournalStore, SuspensionHook
         from actorjobs._store.engine.attempts import Attempts
         from actorjobs._store.engine.workers import Workers
+        from actorjobs._store.lifecycle.supersession import Supersession
         from actorjobs._store.lifecycle.unblocking import DependencyStore
-        from actorjobs._store.lifecycle.uniqueness import yield_to_newer_run
         from actorjobs._store.limits.breakers import BreakerHook
         from actorjobs._store.limits.claims import PartitionClaimer
         from actorjobs._store.limits.keys import KeyLocks
@@ -141,7 +141,7 @@ class Store:
             claimer=claimer,
             hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook(), HoldHook()],
             result_hook=ResultVersionHook(context),
-            resolve_conflict=yield_to_newer_run,
+            requeue_policy=Supersession(context),
         )
         self.workers = Workers(context)
         self.queues = QueueStore(context)

@@ -311,7 +311,6 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
             "actor",
             "retry",
             "fingerprint",
-            "former_relations",
             "unique_digest",
             "error_group",
         },

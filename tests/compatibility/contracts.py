@@ -53,7 +53,7 @@ def render_messages() -> str:
 
     RabbitMQ refuses to redeclare a queue with other arguments, so they are part of the format.
     """
-    unique = aj.Unique(by=("email",), while_="queued", on_conflict="replace", max_wait=60)
+    unique = aj.Unique(by=("email",), while_="queued")
     retry = aj.Retry(attempts=3, backoff=aj.Exponential())
     examples = {
         "defaults": welcome.options(),

@@ -183,7 +183,7 @@ async def test_newest_unique_run_supersedes_older_runs(runtime: aj.Runtime) -> N
     async with runtime.batch("b", then=then) as batch:
         old = await batch.dispatch(latest, "a", "old")
         await becomes(lambda: _has_runs(runtime, "running"))
-        await batch.dispatch(latest, "a", "new")
+        await batch.dispatch(latest.options(delay=3600), "a", "new")
         await latest.dispatch("a", "newest")
     await old.cancel()
     info = await ended(runtime, batch)
@@ -565,16 +565,16 @@ async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("action", ["cancel", "delete", "expire"])
-async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
+async def test_running_run_is_retried_if_its_duplicate_is_withdrawn(
     every_url: str, clock: aj.VirtualClock, action: str
 ) -> None:
-    @aj.job("reinstated:index", retry=aj.Retry(2, aj.Fixed(5)), unique=aj.Unique(while_="queued"))
+    @aj.job("withdrawn:index", retry=aj.Retry(2, aj.Fixed(5)), unique=aj.Unique(while_="queued"))
     async def index(ctx: aj.JobContext) -> None:
         if ctx.attempt == 1:
             await clock.sleep(120)
             raise ConnectionError
 
-    @aj.job("reinstated:notify")
+    @aj.job("withdrawn:notify")
     async def notify() -> None: ...
 
     async with aj.Runtime(store=every_url, jobs=[index, notify], clock=clock) as runtime:
@@ -594,8 +594,8 @@ async def test_running_run_is_reinstated_if_its_duplicate_is_withdrawn(
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("action", ["cancel", "delete", "expire", "bulk", "batch"])
-async def test_failed_run_regains_its_retries_if_only_its_duplicate_is_withdrawn(
+@pytest.mark.parametrize("action", ["cancel", "expire", "bulk"])
+async def test_retry_of_a_withdrawn_duplicate_restores_the_work_that_it_took_over(
     every_url: str, clock: aj.VirtualClock, action: str
 ) -> None:
     @aj.job("reopened:index", retry=aj.Retry(3, aj.Fixed(1)), unique=aj.Unique(while_="queued"))
@@ -615,16 +615,59 @@ async def test_failed_run_regains_its_retries_if_only_its_duplicate_is_withdrawn
         assert (await runtime.runs.get(original.id)).state == "canceled"
         await {
             "cancel": duplicate.cancel,
-            "delete": lambda: runtime.runs.delete(duplicate.id),
             "expire": lambda: clock.advance(100),
             "bulk": lambda: runtime.runs.cancel_many(job=index.name),
-            "batch": lambda: runtime.batches.cancel(batch.id),
         }[action]()
         await runtime.queues.resume("default")
         await clock.advance(20)
-        outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
-        expected = ["canceled", "canceled", "failed"] if action in ("bulk", "batch") else ["succeeded"] * 3
-        assert [outcome.state.value for outcome in outcomes] == expected
+        assert (await runtime.batches.get(batch.id)).state == "failed"
+        await runtime.runs.retry(duplicate.id)
+        await clock.advance(20)
+        outcomes = await duplicate.run(), await dependent.run(), await runtime.batches.get(batch.id)
+        assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3
+
+
+@pytest.mark.parametrize("ending", ["succeeds", "fails late", "fails early"])
+async def test_dependents_follow_a_duplicate_only_after_a_failure(
+    every_url: str, clock: aj.VirtualClock, ending: str
+) -> None:
+    @aj.job("site:build", retry=aj.Retry(1), unique=aj.Unique(["site"], while_="queued"))
+    async def build(seconds: int, fails: bool, site: int = 1) -> None:
+        await clock.sleep(seconds)
+        if fails:
+            raise ConnectionError
+
+    async with aj.Runtime(store=every_url, jobs=[build, follow], clock=clock) as runtime:
+        async with runtime.batch("site") as batch:
+            original = await batch.dispatch(build, 0 if ending == "fails early" else 10, ending != "succeeds")
+        dependent = await follow.options(after=[original]).dispatch("site")
+        await clock.advance(1)
+        await build.options(delay=3600 if ending == "succeeds" else 1).dispatch(0, False)
+        await clock.advance(20)
+        outcomes = await dependent.run(), await runtime.batches.get(batch.id)
+        assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 2
+
+
+@aj.job("successors:remind", unique=aj.Unique())
+async def remind(ctx: aj.DurableContext) -> None:
+    await ctx.sleep("until due", 5000)
+
+
+async def test_dispatch_does_not_join_a_canceled_sleeping_run(url: str, clock: aj.VirtualClock) -> None:
+    async with aj.Runtime(store=url, jobs=[remind], clock=clock) as runtime:
+        old = await remind.dispatch()
+        await clock.settle()
+        await runtime.queues.pause("default")
+        await old.cancel()
+        await runtime.runs.reschedule_many(job=remind.name)
+        assert not (await remind.dispatch()).existing
+
+
+async def test_tick_that_cancels_a_unique_run_creates_another(url: str, clock: aj.VirtualClock) -> None:
+    schedule = aj.Schedule("reminders", job=remind, every=10, overlap="cancel_running")
+    async with aj.Runtime(store=url, jobs=[remind], schedules=[schedule], clock=clock) as runtime:
+        await clock.advance(40)
+        assert len(await runtime.runs.list()) == 4
 
 
 async def test_batch_retry_restores_only_the_dependents_canceled_with_it(runtime: aj.Runtime) -> None:

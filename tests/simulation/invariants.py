@@ -124,7 +124,9 @@ def check_policy(ledger: Ledger, number: int, ctx: aj.JobContext, attempts: int,
 
 
 def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
-    """Check that a dispatch has returned the run of any duplicate that is still waiting."""
+    """Check that a dispatch has returned the run of any duplicate that is still waiting, and no canceled run."""
+    if request.kind in UNIQUE:
+        expect(ledger, run_id not in ledger.canceled, "delivery", request, "joined a canceled run")
     duplicates = {"unique": ledger.peers(request), "latest": ledger.peers(request), "distinct": [request]}
     for other in duplicates.get(request.kind, ()):
         is_waiting = not other.asked and all(call.run_id != other.run_id for call in ledger.calls)

@@ -116,6 +116,8 @@ class Ledger:
     """The turn in which an operator limited each scope to one run at a time."""
     stopped: set[str] = field(default_factory=set)
     """The runs that were canceled or deleted."""
+    canceled: set[str] = field(default_factory=set)
+    """The runs whose cancellation was requested, even if their workers cannot know it yet."""
     rescheduled: dict[str, float] = field(default_factory=dict)
     """The time to which an operator has moved each run."""
     violations: list[Violation] = field(default_factory=list)

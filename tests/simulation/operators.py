@@ -101,6 +101,10 @@ class Operator:
             ledger.stopped.discard(run.id)
         elif verb in ("reschedule", "postpone"):
             ledger.rescheduled[run.id] = self._cluster.clock.monotonic() + SLEEP * (verb == "postpone")
+        if verb == "cancel":
+            ledger.canceled.add(run.id)
+        elif verb == "retry":
+            ledger.canceled.discard(run.id)
         for request in ledger.served_with(owner):
             request.asked.add(verb)
             if verb in ("reschedule", "postpone") and run.is_blocked:

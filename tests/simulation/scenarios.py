@@ -16,6 +16,7 @@ from tests.simulation.features import (
     RETENTION,
     SETTINGS,
     TRANSACTIONAL,
+    UNIQUE,
 )
 
 Event = tuple[Any, ...]
@@ -69,6 +70,11 @@ class _Generator:
                 scenario.append(pick(("rollout",), ("rollout",), ("restart", 0), ("restart", 1)))
                 if "move_queue" in scenario[-2]:
                     scenario += pick([], [("advance", 120), ("release", "retire_queue"), ("rollout",)])
+            elif verb == "dispatch" and scenario[-1][1] in UNIQUE and random.random() < 0.3:
+                _, kind, number, account, _ = scenario[-1]
+                self._requests += 1
+                # The outage keeps the workers from finishing the cancellation first.
+                scenario += [("store_outage", 1), ("cancel", number), ("dispatch", kind, self._requests, account)]
         return scenario
 
     def _arguments(self, verb: str) -> Sequence[Any]:

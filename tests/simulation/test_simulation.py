@@ -37,6 +37,7 @@ REGRESSIONS = {
     "rate with a new limit": "dispatch rated 1; release add_limit; rollout; dispatch rated 2",
     "errors of a replaced payload": "outage latest; dispatch latest 1; dispatch latest 2; export 1; erase 1",
     "key of a later generation": "dispatch subscription 1; advance 120; release use_cents; rollout; resend 1",
+    "dispatch after a cancellation": "slow; dispatch unique 1; store_outage 1; cancel 1; dispatch unique 2",
     "unique link": "enable all_unique; dispatch chain 1; resend 1",
     "backlog in a former queue": "; ".join(
         ["stop", *(f"dispatch limited {number}" for number in range(40)), "release move_queue"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from itertools import takewhile
 
 from actorjobs._model.claims import Fence, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, Decision, advance
@@ -26,6 +25,7 @@ class Entry:
     available_at: datetime
     expires_at: datetime | None
     max_attempts: int
+    dispatched_at: datetime
     seq: int = 1
     attempt: int = 0
     failures: int = 0
@@ -35,9 +35,7 @@ class Entry:
     unique_key: UniqueKey | None = None
     """The key that the run holds. A "queued" key becomes a "started" key when the run starts."""
     is_superseded: bool = False
-    """A newer run was dispatched after this one had started."""
-    interrupted: list[Entry] = field(default_factory=list)
-    """The duplicates that were running when this run superseded them."""
+    """A newer duplicate has started, or was waiting when this run's attempt ended."""
     has_lost_key: bool = False
     """The run failed, and a newer run took its idempotency key."""
     successes: int = 0
@@ -125,22 +123,12 @@ class Ledger:
     def accept(self, envelope: Envelope, now: datetime) -> Entry:
         due, expires_at = _times(envelope, now)
         state = RunState.SCHEDULED if due > now else RunState.QUEUED
-        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, unique_key=get_unique_key(envelope))
-        self._supersede(entry, self.runs.values())
+        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, now, unique_key=get_unique_key(envelope))
         self.runs[entry.id] = entry
         return entry
 
-    def _supersede(self, entry: Entry, candidates: Iterable[Entry]) -> None:
-        if entry.unique_key is not None and entry.unique_key[0] == "queued":
-            for older in candidates:
-                if older.unique_key == ("started", entry.unique_key[1]):
-                    older.unique_key = None
-                    older.is_superseded = True
-                    if older.state is RunState.RUNNING:
-                        entry.interrupted.append(older)
-
     def replace(self, duplicate: Entry, envelope: Envelope, now: datetime) -> None:
-        self._supersede(duplicate, self.runs.values())
+        duplicate.dispatched_at = now
         duplicate.state = advance(duplicate.state, Transition.REPLACE)
         duplicate.available_at, duplicate.expires_at = _times(envelope, now)
         duplicate.envelope = duplicate.envelope.model_copy(update={"expires_in": envelope.expires_in})
@@ -170,6 +158,10 @@ class Ledger:
         entry.owner = owner
         if entry.unique_key is not None and entry.unique_key[0] == "queued":
             entry.unique_key = ("started", entry.unique_key[1])
+            for other in self.runs.values():
+                is_older = other.attempt or (other.dispatched_at, other.id) < (entry.dispatched_at, entry.id)
+                if other is not entry and other.unique_key == entry.unique_key and is_older:
+                    other.is_superseded = True
 
     def settle(self, settlement: Settlement, now: datetime) -> RunState | None:
         """Apply the settlement and return the state that the store must report."""
@@ -186,6 +178,8 @@ class Ledger:
 
     def _end(self, entry: Entry, decision: Decision, now: datetime) -> None:
         is_success = decision.transition is Transition.SUCCEED
+        if entry.unique_key is not None and entry.unique_key[0] == "started":
+            entry.is_superseded |= self.find_duplicate(entry.envelope) is not None
         is_canceled = (entry.is_cancel_requested or entry.is_superseded) and not is_success
         entry.state = advance(entry.state, Transition.CANCEL if is_canceled else decision.transition)
         entry.failures = decision.failures
@@ -205,31 +199,20 @@ class Ledger:
 
     # Operator actions and expiry
 
-    def _withdraw(self, entry: Entry, transition: Transition, now: datetime) -> None:
-        """Finish a waiting run, and give the duplicates that it superseded their retries back."""
+    def _withdraw(self, entry: Entry, transition: Transition) -> None:
         entry.state = advance(entry.state, transition)
         entry.unique_key = _key_after_finish(entry.unique_key)
-        for older in list(entry.interrupted):
-            if older.state is RunState.RUNNING:
-                older.unique_key = entry.unique_key
-            elif older.state is RunState.CANCELED and not (entry.attempt or older.is_cancel_requested):
-                older.available_at = now
-                self.reopen(older, now)
-            else:
-                continue
-            older.is_superseded = False
-            entry.interrupted.remove(older)
 
-    def cancel(self, entry: Entry, now: datetime) -> None:
+    def cancel(self, entry: Entry) -> None:
         if entry.is_waiting:
-            self._withdraw(entry, Transition.CANCEL, now)
+            self._withdraw(entry, Transition.CANCEL)
         elif entry.state is RunState.RUNNING:
             entry.is_cancel_requested = True
+            entry.unique_key = _key_after_finish(entry.unique_key)
 
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state = advance(entry.state, Transition.REOPEN)
         entry.unique_key = get_unique_key(entry.envelope)
-        self._supersede(entry, takewhile(lambda other: other is not entry, self.runs.values()))
         if entry.available_at > now:
             entry.state = RunState.SCHEDULED
         entry.available_at = max(entry.available_at, now)
@@ -249,7 +232,7 @@ class Ledger:
     def expire(self, now: datetime) -> set[str]:
         expired = [e for e in self.runs.values() if e.is_waiting and e.expires_at is not None and e.expires_at <= now]
         for entry in expired:
-            self._withdraw(entry, Transition.EXPIRE, now)
+            self._withdraw(entry, Transition.EXPIRE)
         return {entry.id for entry in expired}
 
     def unfinished(self) -> Iterable[Entry]:

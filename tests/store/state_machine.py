@@ -407,7 +407,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         for claim in list(process.claims):
             if is_canceled:
                 await cancel_run(self._store, claim.run_id, "stop")
-                self._ledger.cancel(self._ledger.runs[claim.run_id], self._clock.now())
+                self._ledger.cancel(self._ledger.runs[claim.run_id])
             await self._settle(process, claim, outcome, delay)
 
     @precondition(lambda self: bool(self._settled))
@@ -508,7 +508,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(which=indexes)
     def cancel(self, which: int) -> None:
         entry = self._entry(which)
-        self._ledger.cancel(entry, self._clock.now())
+        self._ledger.cancel(entry)
         run = self._do(cancel_run(self._store, entry.id, "not needed", "ann"))
         assert run.state is entry.state
 

@@ -20,10 +20,12 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
+from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
@@ -34,6 +36,7 @@ from actorjobs.errors import (
     TransactionRolledBack,
     ValueRejected,
 )
+from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import (
     EVERYTHING,
     accepted,
@@ -534,3 +537,34 @@ async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEng
             if await query_sessions(connection, query) == [0]:
                 break
         await asyncio.sleep(0.15)  # InnoDB refreshes its transaction list only after 0.1 s without a read.
+
+
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
+async def test_joined_run_starts_after_the_commit(store: Store, admin: AsyncEngine, isolation: str) -> None:
+    rule = Unique(while_="queued")
+    [waiting] = await accepted(store, unique(rule))
+    async with admin.execution_options(isolation_level=isolation).begin() as tx:
+        await store.dispatches.insert_all([unique(rule)], tx)
+        assert await take(store) == []
+    assert [claim.run_id for claim in await take(store)] == [waiting]
+
+
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
+@pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.FAILED])
+async def test_open_debounce_blocks_no_settlement(
+    store: Store, admin: AsyncEngine, outcome: Outcome, isolation: str
+) -> None:
+    """Only a failure of the started duplicate depends on the commit, so it is postponed."""
+    rule = Unique(while_="queued", on_conflict="replace")
+    await accepted(store, unique(rule))
+    [started] = await take(store)
+    settlements = [ending(started, outcome), ending(await taken(store))]
+    async with admin.execution_options(isolation_level=isolation).begin() as tx:
+        await store.dispatches.insert_all([unique(rule)], tx)
+        state, unrelated = await store.attempts.settle(settlements, skip_locked=True)
+    assert unrelated is RunState.SUCCEEDED
+    if outcome is Outcome.SUCCEEDED:
+        assert state is RunState.SUCCEEDED
+    else:
+        assert isinstance(state, RowLocked)
+        assert await store.attempts.settle(settlements[:1]) == [RunState.CANCELED]

@@ -83,7 +83,7 @@ class Unique:
                 By default, all of them are compared.
             while_: `"active"` holds the key until the run finishes, and `"queued"`
                 holds it until the run starts. With `"queued"`, a started run is
-                canceled instead of retried if a newer run has been dispatched.
+                canceled instead of retried if a newer run is waiting or has started.
             period: Allow one run per fixed window of this length, even after that run
                 has succeeded. In seconds or as a `timedelta`, from 1 second to 366
                 days. Requires `while_="active"`.
@@ -242,6 +242,16 @@ def _check_by(by: Iterable[str]) -> tuple[str, ...]:
 def may_replace(envelope: Envelope) -> bool:
     """Return `True` if dispatching the envelope can replace an existing run."""
     return envelope.unique is not None and envelope.unique.get("on_conflict") == "replace"
+
+
+def check_publishable(envelope: Envelope) -> None:
+    """Raise `InvalidOption` if a message from a broker could replace a newer payload."""
+    if may_replace(envelope):
+        raise InvalidOption(
+            f"Expected a message for a job without Unique(on_conflict='replace'), got one for {envelope.job}. "
+            "Workers record messages in any order, so an older payload could replace a newer one. "
+            "Dispatch the job from a Runtime, or use Unique(while_='queued') and load the latest data in the handler."
+        )
 
 
 def unique_digest(envelope: Envelope) -> str | None:

@@ -29,9 +29,10 @@ from actorjobs._jobs.middleware import DispatchNext
 from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
+from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate
-from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_id, new_traceparent
+from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
     ActorJobsError,
@@ -167,15 +168,6 @@ class JobRecorder:
             # Make the run due now, so that its first attempt dead-letters it. Uniqueness
             # would fail on this payload, and `run_at` defers the limit keys to the claim.
             fields |= {"run_at": self._clock.now(), "delay": None, "expires_in": None, "unique": None}
-        if (
-            producer_options is None
-            and _replaces_duplicates(fields)
-            and "actorjobs-idempotency-key" not in message.headers
-        ):
-            # Such a job cannot have an idempotency key. With an ID that the consumer does
-            # not expect, it acknowledges the message immediately instead of holding it.
-            fields["idempotency_key"] = None
-            fields["id"] = message.run_id if "actorjobs-run-id" in message.headers else new_id()
         fields.update(queue=queue, payload=payload)
         try:
             envelope = ReceivedEnvelope(**fields)
@@ -183,6 +175,7 @@ class JobRecorder:
             raise InvalidOption(f"The {OPTIONS_HEADER} header has an option of the wrong type.") from None
         if producer_options is not None:
             validate_envelope(envelope, None)
+        check_publishable(envelope)
         envelope.model_fields_set.discard("traceparent")  # See `with_inherited_trace`.
         return self._deduct_age(envelope, message)
 
@@ -242,11 +235,6 @@ def _check_allowed(name: str, queue: Queue, job: str, tenant_name: str | None) -
     if queue.external_tenants is not None and tenant_name not in queue.external_tenants:
         subject = "jobs without a tenant" if tenant_name is None else "this tenant"
         raise PolicyDenied(f"Queue {name!r} does not accept {subject} from publishers. See external_tenants.")
-
-
-def _replaces_duplicates(fields: Mapping[str, Any]) -> bool:
-    unique: Mapping[str, Any] = fields.get("unique") or {}
-    return unique.get("on_conflict") == "replace"
 
 
 def _digest(payload: object, producer_options: Mapping[str, Any] | None) -> str:

@@ -40,7 +40,6 @@ from actorjobs._store.durable.rewind import (
 )
 from actorjobs._store.durable.waits import find_deadlocks
 from actorjobs._store.lifecycle import transitions as changes
-from actorjobs._store.lifecycle.uniqueness import reinstate_superseded, reopen_superseded
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
@@ -369,7 +368,7 @@ class RunStore(Repository):
         force: bool = False,
         single: bool = False,
     ) -> Mapping[str, Run | RunSummary]:
-        """Cancel runs in one transaction. For `single`, see `transitions.cancel`.
+        """Cancel runs in one transaction.
 
         Returns:
             The changed runs by ID. Unless `single` is set, those that have finished are only
@@ -378,7 +377,7 @@ class RunStore(Repository):
         query = select(*runs.c[changes.CANCEL_COLUMNS]).where(runs.c.namespace == self._context.namespace)
         rows = lock_rows(connection, query, run_ids)
         now = self._context.now(connection)
-        changed = changes.cancel(connection, rows, now, reason, by, force=force, single=single)
+        changed = changes.cancel(connection, rows, now, reason, by, force=force)
         in_full = self._reread(connection, run_ids, [row for row in changed if single or row["state"] not in TERMINAL])
         return {row["id"]: row_to_summary(row) for row in changed} | {run.id: run for run in in_full if run}
 
@@ -524,7 +523,7 @@ class RunStore(Repository):
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
             raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
-        if not self._delete(connection, reopen_superseded(connection, [row], self._context.now(connection))):
+        if not self._delete(connection, [row]):
             raise RunStateConflict(
                 f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
                 "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
@@ -559,7 +558,6 @@ class RunStore(Repository):
             rows = [row for row in rows if row["id"] not in needed]
         run_ids = [row["id"] for row in rows]
         if run_ids:
-            rows = reinstate_superseded(connection, rows)
             count_deleted(connection, [row for row in rows if not erase or row["state"] == RunState.SUCCEEDED])
             seal_abandoned_batches(self._context, connection, run_ids)
             delete_runs(connection, run_ids)

@@ -25,7 +25,7 @@ from actorjobs._model.journal import (
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable
 from actorjobs._model.run import Envelope, RunState, new_id
-from actorjobs._store.context import StoreContext
+from actorjobs._store.context import StoreContext, finished_digest
 from actorjobs._store.dependencies.batches import detach_batches
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import find_current_holders
@@ -38,7 +38,7 @@ from actorjobs._store.durable.compensations import (
 )
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.durable.waits import unregister
-from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_rows, update_runs
+from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_all, update_rows, update_runs
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import KEEPS_RESULT, batches, messages, runs, steps, waits
 from actorjobs._store.sql.rows import Row, sanitize_row
@@ -209,10 +209,11 @@ def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
     failed = {row["id"]: row for row in rows if row["state"] == RunState.DEAD_LETTERED and row["cancel_requested_at"]}
     is_waiting = steps.c.state == StepState.PENDING.value
     query = select(steps.c.run_id).where(among(steps.c.run_id, failed), is_waiting | IS_COMPENSATION).distinct()
-    run_ids = connection.scalars(query) if failed else ()
+    run_ids = connection.scalars(query).all() if failed else ()
     update_runs(
         connection, {run_id: {"cancel_requested_at": failed[run_id]["cancel_requested_at"]} for run_id in run_ids}
     )
+    update_all(connection, run_ids, unique_digest=finished_digest(connection))
 
 
 def _load_decisive_entries(connection: Connection, run_ids: Iterable[str]) -> Mapping[str, list[Entry]]:

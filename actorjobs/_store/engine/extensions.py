@@ -4,8 +4,8 @@
 |----------|--------------------|------------------------------------------------|
 | dispatch | `AdmissionPolicy`  | `is_needed` returns `True` for the envelopes   |
 | claim    | `Claimer`          | `handles` returns `True` for the request       |
+| both     | `RequeuePolicy`    | `handles` returns `True` for a claim           |
 | settle   | `SettleHook`       | `select` returns some of the settlements       |
-| settle   | `ConflictResolver` | the database rejects a single settlement       |
 
 The conditions are checked in memory. When none applies, a group of runs keeps the fast
 path: one call to the dialect, which some databases execute as a single statement.
@@ -14,12 +14,12 @@ path: one call to the dialect, which some databases execute as a single statemen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Protocol, TypeAlias
+from collections.abc import Collection, Iterable, Sequence
+from typing import Protocol
 
 from sqlalchemy import Connection
 
-from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._store.sql.new_rows import NewRows
 
@@ -93,8 +93,22 @@ class SettleHook(Protocol):
         ...
 
 
-ConflictResolver: TypeAlias = Callable[[Fence, Connection], bool]
-"""A function that repairs a run whose settlement violates a constraint.
+class RequeuePolicy(Protocol):
+    """A policy for runs whose right to another attempt depends on other runs."""
 
-It returns `True` if the conflict is resolved and settling should be retried.
-"""
+    def handles(self, claim: Claim) -> bool:
+        """Return `True` if the policy applies to the run."""
+        ...
+
+    def after_claim(self, connection: Connection, claims: Sequence[Claim]) -> None:
+        """Process committed claims in a separate transaction, which is not retried."""
+        ...
+
+    def before_settle(self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool) -> None:
+        """Prepare runs that have not succeeded, in the transaction that settles them.
+
+        Raises:
+            RowLocked: Another transaction is changing one of the runs involved.
+            LockTimeout: Another transaction holds a lock, and `skip_locked` is set.
+        """
+        ...

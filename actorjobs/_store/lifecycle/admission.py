@@ -31,12 +31,11 @@ from actorjobs._store.durable.rewind import ReplayRefused, Succession, copy_jour
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.lifecycle.uniqueness import (
+    delay_until_commit,
     find_replaceable,
     is_unique_while_queued,
     lock_duplicates,
-    lock_started_duplicates,
     replace,
-    supersede,
 )
 from actorjobs._store.schema.bulk import MAX_LIST_SIZE, lock_rows, update_runs
 from actorjobs._store.schema.columns import among
@@ -169,7 +168,6 @@ class _Result:
                 copy_journal(self.context, self.connection, envelope.replay_from, envelope.replay_of, row["id"])
         if any(envelope.dispatched_by is not None for envelope, _ in self.inserted):
             self._record_dispatchers()
-        supersede(self.context, self.connection, self.inserted)
         replace(self.context, self.connection, self.replacements)
         self._renew_keys((duplicate["id"], envelope) for duplicate, (envelope, _) in self.replacements)
         if self.dependents is not None:
@@ -250,13 +248,16 @@ class Admission:
         An insert is retried if the conflicting run is gone by the time it is looked up.
         With `share_lookups`, the equivalents of an inserted run resolve to that run.
         """
-        results = {} if uniform else self._resolve_queued(connection, valid, result)
+        context = self._context
+        results: Outcomes = {}
         run_ids: dict[object, str] = {}  # Keyed by `_equivalence_key`.
         for attempt in range(MAX_INSERT_ATTEMPTS):
             pending = [index for index in valid if index not in results]
             if not pending:
                 break
-            inserted = self._add_runs(connection, {index: valid[index] for index in pending}, uniform=uniform)
+            inserted = context.add_runs(
+                connection, context.namespace, [valid[index] for index in pending], uniform=uniform
+            )
             conflicts: dict[int, NewRun] = {}
             for index, is_new in sorted(zip(pending, inserted, strict=True), key=itemgetter(1), reverse=True):
                 equivalence_key = _equivalence_key(valid[index]) if share_lookups else None
@@ -275,31 +276,6 @@ class Admission:
             if attempt and len(valid) > 1:
                 self._align_timestamps(connection, results.values())
         return results
-
-    def _resolve_queued(self, connection: Connection, new: Mapping[int, NewRun], result: _Result) -> Outcomes:
-        """Resolve the runs that leave their queued duplicates unchanged, without any lock.
-
-        Otherwise, a duplicate could start between `lock_started_duplicates` and the insert,
-        and would be locked out of order. A caller's snapshot is too old for this shortcut.
-        """
-        queued = {
-            index: (envelope, row)
-            for index, (envelope, row) in new.items()
-            if row["unique_digest"]
-            and is_unique_while_queued(envelope)
-            and envelope.idempotency_key is None
-            and Unique.from_json(envelope.unique).on_conflict != "replace"
-        }
-        if not queued or STORE_CONNECTION not in connection.info:
-            return {}
-        outcomes = self._resolve_unique(connection, queued, result)
-        return outcomes | self._resolve_ids(connection, {index: new[index] for index in outcomes}, latest=False)
-
-    def _add_runs(self, connection: Connection, new: Mapping[int, NewRun], *, uniform: bool) -> list[bool]:
-        """Insert the runs whose keys are free, and return whether each was inserted."""
-        context = self._context
-        lock_started_duplicates(context, connection, new.values())
-        return list(context.add_runs(connection, context.namespace, list(new.values()), uniform=uniform))
 
     def _align_timestamps(self, connection: Connection, results: Iterable[Accepted | Exception]) -> None:
         """Give the new runs one timestamp, so that a retried insert keeps its list position."""
@@ -395,6 +371,14 @@ class Admission:
             self._context, connection, "unique_digest", _without(new, replacing), ["state"], latest=True
         )
         outcomes = _pop_own_runs(new, duplicates)
+        if STORE_CONNECTION not in connection.info:  # The run must see what the caller's transaction writes.
+            joined = {
+                index: row
+                for index, row in duplicates.items()
+                if modes[index] == "return" and is_unique_while_queued(new[index][0])
+            }
+            for index in delay_until_commit(connection, joined):
+                del duplicates[index]  # The next insert takes the key.
         for index, duplicate in duplicates.items():
             if modes[index] == "raise":
                 outcomes[index] = DuplicateRun(

@@ -23,13 +23,10 @@ from actorjobs._store.dependencies.successors import (
 )
 from actorjobs._store.durable.compensations import HAS_COMPENSATED
 from actorjobs._store.durable.wakeups import wake
+from actorjobs._store.lifecycle.supersession import Supersession, is_released_at_start
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
-    lock_started_duplicates,
-    reinstate_superseded,
-    reopen_superseded,
-    supersede_older,
 )
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.bulk import update_all, update_runs
@@ -39,10 +36,7 @@ from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
 from actorjobs.errors import DuplicateRun
 
-CANCEL_COLUMNS = (
-    *SUMMARY_COLUMNS,
-    *("namespace", "available_at", "cancel_forced_at", "order_rank", "unique_digest", "uniqueness_config"),
-)
+CANCEL_COLUMNS = (*SUMMARY_COLUMNS, "available_at", "cancel_forced_at", "order_rank")
 """The columns that `cancel` reads."""
 
 
@@ -54,14 +48,12 @@ def cancel(
     by: str | None,
     *,
     force: bool = False,
-    single: bool = False,
 ) -> list[Row]:
     """Cancel waiting runs, and request cancellation of the runs that have started.
 
     A run with a journal is woken so that it can compensate, unless `force` is set. A
     dead letter that holds its `Ordered` key is canceled too, which frees the key. With
     `force`, so is a dead letter that has compensated, which cannot always be deleted.
-    `single` means that the caller named one run, so the run that it superseded is reopened.
 
     Returns:
         The rows that were affected, with their new `state`.
@@ -78,9 +70,6 @@ def cancel(
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
     if finished:
-        finished = reinstate_superseded(connection, finished)
-        if single:
-            finished = reopen_superseded(connection, finished, now)
         ended: dict[str, Any] = {"state": RunState.CANCELED.value, "finished_at": now, "reason": sanitize_text(reason)}
         if not is_cascade:  # A retry of its dependency must not restore a blocked run.
             ended["cancel_forced_at"] = case((runs.c.available_at >= BLOCKED_UNTIL, literal(now, UtcDateTime())))
@@ -88,7 +77,8 @@ def cancel(
         record_events(connection, build_events(finished, "canceled", RunState.CANCELED, now, reason, by))
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
-        _change_all(connection, requested, **values, reason=sanitize_text(reason))
+        freed = finished_digest(connection)  # A later dispatch must not join a run that is being canceled.
+        _change_all(connection, requested, **values, reason=sanitize_text(reason), unique_digest=freed)
         wake(connection, requested, now)
     for state in {row["state"] for row in requested}:
         group = [row for row in requested if row["state"] == state]
@@ -100,8 +90,6 @@ def finish_blocked(
     connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reasons: Mapping[str, str]
 ) -> None:
     """Cancel or dead-letter blocked runs that can never start, each for its own reason."""
-    if state is RunState.CANCELED:
-        reinstate_superseded(connection, rows)
     _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
     update_runs(connection, {row["id"]: {"reason": sanitize_text(reasons[row["id"]])} for row in rows})
     record_events(connection, *(build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
@@ -163,7 +151,7 @@ def reschedule(
     """
     pin(connection, rows, now)
     displaced = [row for row in rows if row["uniqueness_config"] is not None and row["unique_digest"] is None]
-    rejected = _reacquire_unique_keys(context, connection, displaced)
+    rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if not row["cancel_requested_at"]])
     by_state: dict[RunState, list[Row]] = {}
     for row in rows:
         if row["id"] not in rejected:
@@ -210,10 +198,20 @@ def _reacquire_unique_keys(
         new["unique_digest"] = digest_at(new["unique_digest"], envelope.unique, row["inserted_at"])
     errors = {run_id: DuplicateRun(reason, run_id=run_id) for run_id, reason in reasons.items()}
     eligible = [run for run_id, run in wanted.items() if run_id not in errors]
-    lock_started_duplicates(context, connection, eligible)
+    # The first of several duplicates gets the key. If they can supersede each other, that must be the newest.
+    positions = {
+        row["id"]: (row["inserted_at"], row["id"]) for row in rows if is_released_at_start(row["unique_digest"])
+    }
+    eligible.sort(key=lambda run: positions.get(run[0].id, ()), reverse=True)
     for run_id, holder_id in acquire_unique_keys(context, connection, eligible).items():
         errors[run_id] = _held_key_error(wanted[run_id][0], holder_id)
-    supersede_older(context, connection, [(row, wanted[row["id"]]) for row in rows if row["id"] not in errors])
+    # Look for newer runs only now, because none can start while these runs hold the keys.
+    queued = [row for row in rows if row["id"] in positions and row["id"] not in errors]
+    successors = Supersession(context).find_successors(connection, queued)
+    errors |= {run_id: _replaced_error(run_id, newer_id) for run_id, newer_id in successors.items()}
+    # A dispatch must not join a run that is partly done.
+    journaled = find_journaled(connection, [row["id"] for row in queued])
+    update_all(connection, {*successors, *journaled}, unique_digest=finished_digest(connection))
     return errors
 
 

@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0008"
+HEAD = "0009"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -94,7 +94,7 @@ TO_CANCEL_SQL = f"""(cancel_forced_at IS NOT NULL OR ((cancel_requested_at IS NO
   (unique_digest IS NULL AND uniqueness_config IS NOT NULL)) AND NOT {HAS_STEPS_SQL}))"""
 """The condition that a running run will be canceled unless it succeeds.
 
-Either cancellation was requested, or a newer run has taken its unique key. A run with a
+Either cancellation was requested, or a newer duplicate has superseded it. A run with a
 journal continues so that it can compensate, unless the cancellation was forced.
 """
 
@@ -245,7 +245,6 @@ runs = Table(
     # The dispatched payload of a run with an idempotency key, once `ContinueAsNew` has replaced it.
     Column("first_payload", JsonText),
     Column("first_version", Integer),
-    Column("former_relations", JsonText),  # What a superseded run gets back if its successor is withdrawn.
     Column("root_traceparent", Traceparent),  # The span of the latest attempt that started a trace.
     Column("attempt_timeout", Double),  # The timeout of the latest attempt. `timeout` is only the dispatch's override.
     Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.

@@ -93,15 +93,12 @@ async def test_redelivery_is_a_duplicate_despite_generated_defaults(broker: Brok
         assert (await broker.take_reason()).startswith("IdempotencyConflict")
 
 
-async def test_debounced_job_accepts_message_ids(broker: Broker) -> None:
-    async with broker.runtime(debounced) as worker:
-        for revision in (1, 2):
-            payload = {"page": 7, "revision": revision}
-            await broker.publish(
-                "external:debounced", payload, message_id=str(revision), headers={"actorjobs-delay": 3600}
-            )
-            [run] = await wait_until_recorded(worker, revision)
-            assert run.payload == payload
+async def test_debounced_job_cannot_be_published(broker: Broker) -> None:
+    async with broker.runtime(debounced), broker.producer() as producer:
+        with pytest.raises(aj.errors.StoreRequired, match="replace"):
+            await producer.dispatch(debounced.envelope(page=7, revision=1))
+        await broker.publish(debounced.name, {"page": 7, "revision": 1}, message_id="1")
+        assert "an older payload could replace a newer one" in await broker.take_reason()
 
 
 async def test_run_id_of_another_tenant_is_rejected(broker: Broker) -> None:
@@ -163,11 +160,14 @@ async def test_message_can_duplicate_a_direct_dispatch(broker: Broker, key: str 
 
 
 async def test_redelivery_from_a_producer_is_dropped_after_its_run_was_replaced(broker: Broker) -> None:
-    first, second = (debounced.options(delay=3600).envelope(page=7, revision=revision) for revision in (1, 2))
+    first = debounced.options(delay=3600, unique=aj.Unique(["page"], while_="queued")).envelope(page=7, revision=1)
+    second = debounced.options(delay=3600).envelope(page=7, revision=2)
     async with broker.runtime(debounced) as worker, broker.producer() as producer:
-        for count, envelope in enumerate((first, second, first), 1):
-            await producer.dispatch(envelope)
-            await wait_until_recorded(worker, count)
+        await producer.dispatch(first)
+        await wait_until_recorded(worker, 1)
+        await worker.dispatch(second)
+        await producer.dispatch(first)
+        await wait_until_recorded(worker, 2)
         assert [run.payload for run in await worker.runs.list()] == [second.payload]
 
 

@@ -89,7 +89,7 @@ async def create(path: Path) -> str:
 def create_messages() -> dict[str, Any]:
     """Return messages that use every header and option, each with the envelope that it was built from."""
     export = jobs.Export.build(locale="fr")
-    unique = aj.Unique(["number"], while_="queued", on_conflict="replace", max_wait=60)
+    unique = aj.Unique(["number"], while_="queued")
     retry = aj.Retry(attempts=3, backoff=aj.Exponential())
     examples = {
         "defaults": jobs.Export,

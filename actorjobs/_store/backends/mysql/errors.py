@@ -17,7 +17,7 @@ ERRORS = ErrorCodes(
     # 1213 is a deadlock. 1020 is "record has changed since last read", which MariaDB
     # reports instead under `innodb_snapshot_isolation`.
     retryable={1213, 1020},
-    lock_timeout={1205},
+    lock_timeout={1205, 3572},
     brief_lock_timeout={1205, 1969, 3024},
     permission_denied={1142, 1143, 1227, 1370},
     login_rejected={1045, 1698},

@@ -416,3 +416,44 @@ class Uniqueness(StoreFixtures):
         [newer] = await accepted(store, unique(Unique(while_="queued")))
         await cancel_run(store, newer)
         assert (await end(store, claim, Outcome.FAILED)).reason == "not needed"
+
+    @pytest.mark.parametrize("rule", [Unique(), Unique(period=3600)], ids=["active", "period"])
+    async def test_cancellation_request_frees_unique_key(self, store: Store, rule: Unique) -> None:
+        await accepted(store, unique(rule))
+        [claim] = await take(store)
+        await cancel_run(store, claim.run_id)
+        [newer] = await accepted(store, unique(rule))
+        assert (await end(store, claim)).state is RunState.SUCCEEDED
+        assert await dispatch_duplicate(store, unique(rule)) == newer
+
+    @pytest.mark.parametrize("is_deleted", [False, True])
+    async def test_run_yields_to_finished_duplicate(self, store: Store, travel: Travel, is_deleted: bool) -> None:
+        """The newer run has the lower ID, because its envelope was built first."""
+        newer, older = (unique(Unique(while_="queued")) for _ in range(2))
+        await accepted(store, older)
+        [old] = await take(store)
+        before = await store.runs.get(older.id)
+        await travel(1)
+        await accepted(store, newer)
+        assert await store.runs.get(older.id) == before
+        [new] = await take(store)
+        await end(store, new)
+        if is_deleted:
+            await store.runs.delete(newer.id)
+        assert (await end(store, old, Outcome.FAILED)).state is RunState.CANCELED
+        with pytest.raises(DuplicateRun):
+            await store.runs.reopen(older.id, None, None)
+
+    async def test_history_of_a_key_does_not_accumulate(self, store: Store) -> None:
+        ids: list[str] = []
+        for _ in range(3):
+            ids += await accepted(store, unique(Unique(while_="queued")))
+            [claim] = await take(store)
+            await end(store, claim)
+        assert [(await store.runs.get(id)).unique_digest for id in ids[:-1]] == [None, None]
+
+    async def test_bulk_retry_prefers_newest_duplicate(self, store: Store) -> None:
+        rule = Unique(while_="queued").to_json()
+        ids = [(await brought_to(store, RunState.CANCELED, payload=PAYLOAD, unique=rule)).id for _ in range(2)]
+        results = await store.runs.reopen_many(ids, None, None)
+        assert [isinstance(result, DuplicateRun) for result in results] == [True, False]
