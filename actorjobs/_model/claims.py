@@ -172,7 +172,11 @@ class Settlement:
 
     @property
     def span_id(self) -> str | None:
-        return parse_span_id(self.traceparent)
+        """The ID of the attempt's span, or `None` if no tracing backend will receive it."""
+        if self.traceparent is None:
+            return None
+        is_sampled = int(self.traceparent[-2:], 16) & 1
+        return parse_span_id(self.traceparent) if is_sampled else None
 
     @property
     def root_traceparent(self) -> str | None:

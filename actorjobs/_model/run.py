@@ -186,7 +186,7 @@ class Attempt:
         error: The recorded error, if any.
         trace_id: The trace ID as 32 hexadecimal digits, or `None` until the attempt ends.
         span_id: The ID of the attempt's span as 16 hexadecimal digits, or `None` if the
-            attempt is running or was not traced.
+            attempt is running, or was not traced or not sampled.
     """
 
     run_id: str

@@ -190,7 +190,7 @@ class ChunkPerformer:
         clock = self._services.clock
         tracer = self._services.tracer
         first = members[0].claim
-        span = tracer.chunk(first, [member.traceparent for member in members]) if tracer.is_on else None
+        span = tracer.chunk(first, [member.span for member in members if member.span]) if tracer.is_on else None
         call = _Call(claim=first, slot=slot, span=span, claimed_at=clock.monotonic(), clock=clock)
         runner = self._executor.select_runner(definition, slot)
         call.configure(definition, isolated=runner.is_isolated, on_lease_loss=self._executor.on_lease_loss)

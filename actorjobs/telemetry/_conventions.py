@@ -84,6 +84,7 @@ LINK_TYPE: Final = "actorjobs.link.type"
 LINK_CREATION: Final = "creation"
 LINK_PREVIOUS_ATTEMPT: Final = "previous_attempt"
 LINK_PARENT_RUN: Final = "parent_run"
+LINK_CHUNK: Final = "chunk"
 LINK_CHUNK_MEMBER: Final = "chunk_member"
 
 

@@ -11,6 +11,7 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased
+from pydantic import RootModel
 from sqlalchemy import text
 
 import actorjobs as aj
@@ -114,12 +115,14 @@ async def test_retries_inherit_the_sampling_decision(
     traces: Traces, every_url: str, clock: aj.VirtualClock, sampled: bool
 ) -> None:
     async with aj.Runtime(store=every_url, jobs=[flaky], clock=clock).client():
-        await flaky.dispatch()
+        handle = await flaky.dispatch()
     for samples_roots, seconds in ((sampled, 1), (not sampled, 60)):
         provider = TracerProvider(sampler=ParentBased(ALWAYS_ON if samples_roots else ALWAYS_OFF))
         provider.add_span_processor(SimpleSpanProcessor(traces.exporter))
-        async with traces.runtime(every_url, flaky, clock=clock, tracer_provider=provider):
+        async with traces.runtime(every_url, flaky, clock=clock, tracer_provider=provider) as runtime:
             await clock.advance(seconds)
+            attempts = await runtime.runs.attempts(handle.id)
+    assert [attempt.span_id is not None for attempt in attempts] == [sampled] * 3
     assert len(traces.spans) == (3 if sampled else 0)
 
 
@@ -191,3 +194,22 @@ async def test_page_logs_and_cli_show_the_trace_of_each_attempt(
     assert f"1-11 {first} 12-13 {last}" in " ".join(capsys.readouterr().out.split())
     for span in traces.spans:
         assert f'href="https://traces.test/{span.context.trace_id:032x}"' in page
+
+
+async def test_cli_omits_the_trace_of_an_untraced_dispatch(
+    make_runtime: MakeRuntime, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with make_runtime(flaky).client():
+        run = await (await flaky.dispatch()).run()
+    print_run(run, [], [])
+    assert str(run.trace_id) not in capsys.readouterr().out
+
+
+async def test_attempt_links_to_its_chunk(traces: Traces, sqlite_url: str, clock: aj.VirtualClock) -> None:
+    @aj.job("index", chunk=aj.Chunk(2))
+    async def index(documents: list[RootModel[int]]) -> None: ...
+
+    async with traces.runtime(sqlite_url, index, clock=clock):
+        await index.dispatch(RootModel[int](1))
+        await clock.advance(60)
+    assert "  process index #1 succeeded/succeeded [creation: send index, chunk: chunk index]" in traces.tree

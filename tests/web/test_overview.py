@@ -117,3 +117,15 @@ async def test_due_runs_are_counted_in_the_same_state_as_on_the_runs_page(tmp_pa
             text = " ".join(re.sub(r"<[^>]+>", " ", await render(runtime, path)).split())
             assert " queued 1 " in text
             assert " scheduled 3 " in text
+
+
+async def test_queue_without_a_worker_has_no_time_to_drain(sqlite_url: str, clock: VirtualClock) -> None:
+    runtime = aj.Runtime(store=sqlite_url, jobs=[order], clock=clock)
+    async with runtime:
+        await order.dispatch(Order(id=1))
+        await clock.settle()
+    async with runtime.client():
+        await runtime.dispatch_many([order.envelope(Order(id=number)) for number in range(4)])
+        page = await render(runtime)
+    assert "6/min" in page
+    assert "40 s" not in page

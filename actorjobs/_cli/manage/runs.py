@@ -30,7 +30,7 @@ from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.journal import STEP_KINDS, MessageRecord, RunKey, StepKind, StepRecord, StepState
-from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
+from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, parse_span_id
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
@@ -178,6 +178,8 @@ def print_run(
     fields: dict[str, Any] = {name: getattr(run, name) for name in Run.__slots__ if name not in ("errors", "id")}
     if _awaits_event(run, status):
         del fields["available_at"]
+    if parse_span_id(run.traceparent) is None:  # Only the attempts have traces, which are listed below.
+        del fields["traceparent"], fields["trace_id"]
     if run.generation == 1:
         del fields["generation"]
     if run.attempt in resumptions:

@@ -25,7 +25,7 @@ from actorjobs._jobs.dispatch.routing import dispatching_in
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import FAILURES
-from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt, parse_trace_id
+from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -81,7 +81,7 @@ class AttemptContext:
         if dispatch is not None and member.relation != "none":
             self.links.append(link(dispatch, names.LINK_CREATION))
         self.links += build_links(member)
-        self.links += _link_to_attempt(previous, claim.current_traceparent)
+        self.links += _link_to_attempt(previous)
 
 
 def _has_continued_too_often(claim: Claim, previous: Attempt | None) -> bool:
@@ -239,14 +239,9 @@ def build_links(member: tracestate.Member) -> list[Link]:
     return [link(target, kind) for kind, target in targets if target is not None]
 
 
-def _link_to_attempt(attempt: Attempt | None, current: str | None) -> Sequence[Link]:
-    """Link to the previous attempt's span, if it had one.
-
-    The store does not record whether that span was sampled, so the decision of the
-    run's `current` trace is assumed.
-    """
+def _link_to_attempt(attempt: Attempt | None) -> Sequence[Link]:
+    """Link to the previous attempt's span, if it was sampled."""
     if attempt is None or attempt.span_id is None or attempt.trace_id is None:
         return ()
-    flags = current[-2:] if current and parse_trace_id(current) == attempt.trace_id else "01"
-    previous = parse_traceparent(f"00-{attempt.trace_id}-{attempt.span_id}-{flags}")
+    previous = parse_traceparent(f"00-{attempt.trace_id}-{attempt.span_id}-01")
     return () if previous is None else (link(previous, names.LINK_PREVIOUS_ATTEMPT),)

@@ -182,17 +182,20 @@ class Tracer:
             logger.exception("Failed to start an attempt span")
         return AttemptSpan(span, origin.parent_context, Lineage(claim.job, origin.depth))
 
-    def chunk(self, first: Claim, members: Sequence[str]) -> AttemptSpan:
-        """Start a trace for a shared call, linked to the `traceparent` of each member."""
+    def chunk(self, first: Claim, members: Sequence[AttemptSpan]) -> AttemptSpan:
+        """Start a trace for a shared call, with links to and from each member's span."""
         span: Span = trace.INVALID_SPAN
         try:
+            targets = [parse_traceparent(member.traceparent) for member in members]
             common = self._builder.common(first.job, first.queue, names.PROCESS)
             span = self._tracer.start_span(
                 f"chunk {first.job}",
                 context=Context(),
                 attributes={**common, names.MESSAGING_BATCH_MESSAGE_COUNT: len(members)},
-                links=[link(target, names.LINK_CHUNK_MEMBER) for target in map(parse_traceparent, members) if target],
+                links=[link(target, names.LINK_CHUNK_MEMBER) for target in targets if target],
             )
+            for member in members:
+                member.add_link(span.get_span_context(), names.LINK_CHUNK)
         except Exception:
             logger.exception("Failed to start a chunk span")
         return AttemptSpan(span, Context(), Lineage(first.job, 0))
@@ -276,6 +279,9 @@ class AttemptSpan:
         self._context = trace.set_span_in_context(span, parent_context)
         span_context = propagation.read_span_context(span)
         self.traceparent = format_traceparent(span_context) if span_context.is_valid else None
+
+    def add_link(self, target: SpanContext, kind: str) -> None:
+        self._span.add_link(target, {names.LINK_TYPE: kind})
 
     def enter(self, variables: Variables) -> None:
         """Make this span current in the given `contextvars` context."""

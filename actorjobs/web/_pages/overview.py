@@ -142,15 +142,17 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
         description = f"{name}, last hour: {sum(succeeded)} succeeded, {sum(failed)} failed"
         throughput = _compute_throughput(stats[name], now)
         is_paused = name in settings and settings[name].is_paused
+        slots = sum(metadata.queues[name] for metadata in active_metadata(workers, name))
+        is_draining = slots > 0 and throughput > 0 and counts.ready > 0 and not is_paused
         rows.append(
             QueueRow(
                 name=name,
                 counts=counts,
                 settings=settings.get(name),
-                slots=sum(metadata.queues[name] for metadata in active_metadata(workers, name)),
+                slots=slots,
                 chart=charts.sparkline(succeeded, failed, description),
                 throughput=throughput,
-                time_to_drain=counts.ready / throughput if throughput and counts.ready and not is_paused else None,
+                time_to_drain=counts.ready / throughput if is_draining else None,
             )
         )
     return rows

@@ -431,9 +431,10 @@ def _query_as_form(ctx: RequestContext) -> dict[str, list[str]]:
 def _list_traces(run: Run, attempts: Sequence[Attempt]) -> dict[str, str]:
     """Return the trace IDs of the last attempt and of a traced dispatch, by label."""
     traces: dict[str, str] = {}
-    trace_ids = [attempt.trace_id for attempt in attempts if attempt.trace_id]
-    if trace_ids:
-        traces["Trace"] = trace_ids[-1]
+    for attempt in reversed(attempts):
+        if attempt.trace_id:
+            traces["Trace" if attempt.span_id else "Trace (attempt not sampled)"] = attempt.trace_id
+            break
     dispatch_trace_id = parse_trace_id(run.traceparent)
     if dispatch_trace_id and parse_span_id(run.traceparent) and dispatch_trace_id not in traces.values():
         traces["Trace of the dispatch"] = dispatch_trace_id

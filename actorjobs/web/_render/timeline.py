@@ -57,7 +57,7 @@ class Row:
         segments: The bars to draw, as `(CSS class, start, end)`.
         depth: 1 if the row belongs to the attempt above it, otherwise 0.
         run_id: The ID of the child run, if the row shows one.
-        trace_id: The trace ID, if the row shows an attempt that has ended.
+        trace_id: The trace ID, if the row shows an attempt whose span was sampled.
     """
 
     kind: str
@@ -244,7 +244,8 @@ def _build_attempt_row(attempt: Attempt, start: datetime, end: datetime, *, resu
     elif kind not in ("good", "now"):
         note = attempt.outcome.replace("_", " ")
     label = "Resumed" if resumed else f"Attempt {attempt.number}"
-    return Row(kind, icon, label, [("attempt", start, end)], note, trace_id=attempt.trace_id)
+    trace_id = attempt.trace_id if attempt.span_id else None
+    return Row(kind, icon, label, [("attempt", start, end)], note, trace_id=trace_id)
 
 
 def _build_nested_rows(
