@@ -224,7 +224,7 @@ class BacklogMeter:
         self._queues = services.registry.queue_names
         self._owner = owner
         self._backlog: Backlog | None = None
-        self._ages: Mapping[tuple[str, WaitReason], float] = {}
+        self._ages: Mapping[tuple[str, WaitReason], float] | None = None
         self._schedule_delay = 0.0
         self._fresh_until = 0.0
         self._next_count_at = 0.0
@@ -241,11 +241,16 @@ class BacklogMeter:
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
         backlog = await fetch_backlog(self._store, self._broker, self._queues)
         waiting = [name for name, queue in backlog.queues.items() if queue.ready]
-        self._ages = await self._store.runs.oldest_ages(waiting) if waiting else {}
-        self._backlog = backlog
-        elapsed = time.monotonic() - now
-        self._next_count_at = now + BACKOFF_FACTOR * elapsed
-        self._fresh_until = self._next_count_at + STALE_SECONDS
+        ages: Mapping[tuple[str, WaitReason], float] | None = None
+        try:
+            ages = await self._store.runs.oldest_ages(waiting) if waiting else {}
+        finally:  # The depth is valid even if the ages are unknown.
+            self._ages = ages
+            self._backlog = backlog
+            next_count_at = now + BACKOFF_FACTOR * (time.monotonic() - now)
+            self._fresh_until = next_count_at + STALE_SECONDS
+        # After a failure, a skipped count would look like a recovery.
+        self._next_count_at = next_count_at
 
     def reading(self) -> Reading:
         """Return the latest counts, unless they are stale or reported elsewhere."""
@@ -255,8 +260,9 @@ class BacklogMeter:
         depth: dict[Values, float] = {}
         ages: dict[Values, float] = {}
         for name, queue in backlog.queues.items():
-            for reason in WaitReason:
-                ages[name, reason.value] = self._ages.get((name, reason), 0.0)
+            if self._ages is not None:
+                for reason in WaitReason:
+                    ages[name, reason.value] = self._ages.get((name, reason), 0.0)
             for state in ("ready", "scheduled", "retrying", "running", "dead_lettered"):
                 depth[name, state] = getattr(queue, state)
             if self._broker.stats is not None:
@@ -264,5 +270,6 @@ class BacklogMeter:
         return {
             metrics.QUEUE_DEPTH: depth,
             metrics.OLDEST_AGE: ages,
+            metrics.QUEUE_PAUSED: {(name,): int(queue.is_paused) for name, queue in backlog.queues.items()},
             metrics.SCHEDULE_OVERDUE: {(): self._schedule_delay},
         }

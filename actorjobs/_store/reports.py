@@ -78,6 +78,7 @@ class QueueCounts:
         ready_retries: The number of ready runs that are retries.
         unrecorded: The estimated number of messages in RabbitMQ that no run accounts
             for. See `QueueInfo`.
+        is_paused: Whether the queue is paused.
     """
 
     ready: int = 0
@@ -88,6 +89,7 @@ class QueueCounts:
     dead_lettered: int = 0
     ready_retries: int = 0
     unrecorded: int = 0
+    is_paused: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

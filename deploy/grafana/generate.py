@@ -92,10 +92,18 @@ def quantile(fraction: float, metric: Metric, *by: str, where: Matchers | None =
     return f"histogram_quantile({fraction}, sum{_by(metric, *by, 'le')} ({buckets}))"
 
 
+def recent(selector: str) -> str:
+    """Exclude the series of stopped processes, which OTLP does not mark as stale.
+
+    The range tolerates one lost export at the default interval of 60 seconds.
+    """
+    return f"({selector} and last_over_time({selector}[150s]))"
+
+
 def with_lease(selector: str) -> str:
-    """Exclude the series of workers that cannot renew their lease in the database."""
+    """Exclude the series of workers that have stopped or cannot renew their lease in the database."""
     failing = series(catalog.WORKER_ERRORS, {WORKER_COMPONENT: '="lease"'})
-    return f"({selector} unless on ({ENVIRONMENT}, {', '.join(INSTANCE)}) {failing} == 1)"
+    return f"({recent(selector)} unless on ({ENVIRONMENT}, {', '.join(INSTANCE)}) {failing} == 1)"
 
 
 def unless_outage(expression: str) -> str:
@@ -267,6 +275,7 @@ OVERVIEW = [
         rates(catalog.ATTEMPT_DURATION, ERROR_TYPE, where=FAILED),
         unit="ops",
     ),
+    graph("Paused queues", "1 while a queue is paused", levels(catalog.QUEUE_PAUSED, QUEUE_NAME, aggregate="max")),
 ]
 
 JOB = [
@@ -377,14 +386,14 @@ BROKER = [
     stat(
         "Connected",
         "0 if any process is disconnected from the broker",
-        current(catalog.BROKER_CONNECTED, aggregate="min"),
+        f"min {recent(series(catalog.BROKER_CONNECTED))}",
         threshold=1,
         is_low_bad=True,
     ),
     stat(
         "Blocked",
         "1 if the broker is blocking publishers",
-        current(catalog.BROKER_BLOCKED, aggregate="max"),
+        f"max {recent(series(catalog.BROKER_BLOCKED))}",
         threshold=1,
     ),
     graph(

@@ -38,19 +38,24 @@ groups:
         expr: >-
           label_replace(actorjobs_worker_errors{actorjobs_worker_component=~"queue .+"} > 0,
             "actorjobs_queue_name", "$1", "actorjobs_worker_component", "queue (.+)")
-      # The slots of a worker that cannot claim runs are not spare capacity.
+      # The slots of a worker that cannot claim runs are not spare capacity. A pool claims fewer runs only once its
+      # pending settlements outnumber its slots, so only that excess counts as busy.
       - record: actorjobs:slots_busy:ratio
         expr: >-
-          sum by (job, actorjobs_queue_name) (actorjobs_worker_slots{actorjobs_slot_state="busy"})
+          sum by (job, actorjobs_queue_name) (
+            actorjobs_worker_slots{actorjobs_slot_state="busy"}
+            or (actorjobs_worker_slots{actorjobs_slot_state="settling"}
+              - ignoring (actorjobs_slot_state) actorjobs_worker_slots_limit) > 0)
             / sum by (job, actorjobs_queue_name) (
               actorjobs_worker_slots_limit
               unless on (job, instance, service_instance_id) actorjobs:lease_failing
               unless on (job, instance, service_instance_id, actorjobs_queue_name) actorjobs:queue_failing)
       # A worker that restarts during an outage reports nothing. This rule therefore reads its own last result, and
-      # holds until a worker has a lease again.
+      # holds until a worker has a lease again, or until the environment has had no workers for a week.
       - record: actorjobs:database_unreachable
         expr: >-
-          (group by (job) (actorjobs:lease_failing) or actorjobs:database_unreachable)
+          (group by (job) (actorjobs:lease_failing)
+            or (actorjobs:database_unreachable and on (job) max_over_time(actorjobs:workers:count[7d])))
           unless on (job) (
             actorjobs_worker_slots_limit unless on (job, instance, service_instance_id) actorjobs:lease_failing)
       - record: actorjobs:broker_unreachable
@@ -63,16 +68,20 @@ groups:
           max by (job, actorjobs_queue_name, actorjobs_wait_reason) (last_over_time(actorjobs_queue_oldest_age_seconds[2m]))
           unless on (job) actorjobs:database_unreachable
       # Due runs have no worker or no free slot, or published jobs have no worker to record them. A saturated queue
-      # stays below 100%, because its slots are briefly free between runs.
+      # stays below 100%, because its slots are briefly free between runs. Hung attempts also fill their limits, so
+      # limited runs count if the queue is saturated and finishes nothing.
       - record: actorjobs:queue_stuck
         expr: >-
           group by (job, actorjobs_queue_name) (
             actorjobs:oldest_age:max{actorjobs_wait_reason="no_worker"} > 300
             or (actorjobs:oldest_age:max{actorjobs_wait_reason!~"paused|limited|unknown_job"} > 300
               unless on (job, actorjobs_queue_name) avg_over_time(actorjobs:slots_busy:ratio[5m]) < 0.8)
+            or (actorjobs:oldest_age:max{actorjobs_wait_reason="limited"} > 300
+              and on (job, actorjobs_queue_name) avg_over_time(actorjobs:slots_busy:ratio[5m]) >= 0.8
+              unless on (job, actorjobs_queue_name) rate(actorjobs_attempt_duration_seconds_count[5m]) > 0)
             or (last_over_time(actorjobs_queue_depth{actorjobs_queue_state="unrecorded"}[2m]) > 0
               unless on (job, actorjobs_queue_name) actorjobs_worker_slots_limit
-              unless on (job, actorjobs_queue_name) actorjobs:oldest_age:max{actorjobs_wait_reason="paused"} > 0))
+              unless on (job, actorjobs_queue_name) last_over_time(actorjobs_queue_paused[2m]) > 0))
       # Runs are expected to start late in these queues.
       - record: actorjobs:queue_stuck_or_limited
         expr: >-

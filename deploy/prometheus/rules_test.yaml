@@ -325,3 +325,25 @@ tests:
             exp_annotations:
               summary: Runs in queue emails are waiting although it has free slots
               action: Run `actorjobs runs explain` and `actorjobs doctor`. A database session may hold locks on the runs.
+
+  - name: a saturated queue with limited runs is stuck only once it stops finishing attempts
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="limited"}', values: 0+60x30 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 2x30 }
+      - { series: actorjobs_worker_slots_limit, values: 2x30 }
+      - { series: actorjobs_attempt_duration_seconds_count, values: 0+1x20 20x10 }
+    promql_expr_test:
+      - { expr: "actorjobs:queue_stuck", eval_time: 20m, exp_samples: [] }
+      - { expr: "actorjobs:queue_stuck", eval_time: 30m, exp_samples: [{ labels: "actorjobs:queue_stuck", value: 1 }] }
+
+  - name: pending settlements saturate a queue once they prevent claims
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="queued"}', values: 0+60x30 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 0x30 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="settling"}', values: 2x20 4x10 }
+      - { series: actorjobs_worker_slots_limit, values: 2x30 }
+    promql_expr_test:
+      - { expr: "actorjobs:queue_stuck", eval_time: 20m, exp_samples: [] }
+      - { expr: "actorjobs:queue_stuck", eval_time: 30m, exp_samples: [{ labels: "actorjobs:queue_stuck", value: 1 }] }

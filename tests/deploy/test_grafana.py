@@ -217,6 +217,8 @@ def worker_series(environment: str, incident: str | None = None) -> list[dict[st
     job = f'{queue},actorjobs_job_name="fleet:mail"'
     samples = "x40 stale" if incident == "killed" else "x50"
     backlog_samples = "x40 stale" if incident in ("killed", "no database") else "x50"
+    if incident == "killed, OTLP":  # The series end three minutes before the query, without a stale marker.
+        samples = backlog_samples = "x36"
     series = [
         ("queue_depth", f'{queue},actorjobs_queue_state="ready"', f"3{backlog_samples}"),
         ("queue_oldest_age_seconds", queue, f"0{backlog_samples}"),
@@ -234,7 +236,7 @@ def worker_series(environment: str, incident: str | None = None) -> list[dict[st
     ]
 
 
-@pytest.mark.parametrize("incident", [None, "killed", "no database", "no database, stale backlog"])
+@pytest.mark.parametrize("incident", [None, "killed", "killed, OTLP", "no database", "no database, stale backlog"])
 def test_overview_has_no_data_in_an_outage(prometheus_programs: Programs, tmp_path: Path, incident: str | None) -> None:
     panels = stats("overview")
     healthy = dict.fromkeys(panels, 0) | {"Ready": 3, "Processes": 1}

@@ -8,18 +8,18 @@ from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, case, func, select
 
 from actorjobs._jobs.partitions import PARKED, limit_key, parse_limit_keys
 from actorjobs._store.context import StoreContext
 from actorjobs._store.engine.workers import load_active_metadata
-from actorjobs._store.limits.overrides import compute_usage
+from actorjobs._store.limits.overrides import compute_usage, load_overrides
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import LimitUsage
 from actorjobs._store.schema.tables import queues, runs
 
-MAX_GROUPS = 5000
-"""The maximum number of groups to examine per queue. Every run can have its own limit key."""
+MAX_GROUPS = 1000
+"""The maximum number of groups to examine per job and version. Every run can have its own limit key."""
 
 
 class WaitReason(StrEnum):
@@ -56,7 +56,9 @@ def measure_waits(
 ) -> dict[tuple[str, WaitReason], float]:
     """Return the age in seconds of the oldest due run in these queues, by queue and reason."""
     now = context.now(connection)
-    groups = [group for name in names for group in _fetch_groups(context, connection, name, now)]
+    overrides = load_overrides(connection, context.namespace)
+    tenants = [key.removeprefix("tenant=") for key in overrides if key.startswith("tenant=")]
+    groups = [group for name in names for group in _fetch_groups(context, connection, name, tenants, now)]
     keys = {key for group in groups for key in group.limit_keys}
     exhausted = {usage.key: usage for usage in compute_usage(connection, context, keys, Counter()) if usage.is_full}
     workers = list(load_active_metadata(connection, context.namespace))
@@ -69,12 +71,23 @@ def measure_waits(
     return ages
 
 
-def _fetch_groups(context: StoreContext, connection: Connection, queue: str, now: datetime) -> list[_Group]:
-    """Return a queue's groups, oldest first."""
+def _fetch_groups(
+    context: StoreContext, connection: Connection, queue: str, tenants: Collection[str], now: datetime
+) -> list[_Group]:
+    """Return a queue's groups, oldest first.
+
+    `MAX_GROUPS` applies separately to each job and version. Within those, it applies separately
+    to each of `tenants` and to runs without a tenant, so a paused job or tenant hides no other.
+    """
     columns = runs.c.job, runs.c.version, runs.c.tenant, runs.c.partition_key
     due_at = func.min(runs.c.available_at).label("due_at")
     query = select(*columns, due_at).where(*context.is_waiting_in(queue), runs.c.available_at <= now)
-    rows = connection.execute(query.group_by(*columns).order_by(due_at).limit(MAX_GROUPS))
+    groups = query.group_by(*columns).subquery()
+    tenant = case((groups.c.tenant.in_(["", *tenants]), groups.c.tenant))
+    position = func.row_number().over(partition_by=(groups.c.job, groups.c.version, tenant), order_by=groups.c.due_at)
+    ranked = select(groups, position.label("position")).subquery()
+    oldest = select(*(ranked.c[column.name] for column in groups.c)).where(ranked.c.position <= MAX_GROUPS)
+    rows = connection.execute(oldest.order_by(ranked.c.due_at))
     # A corrupt row must not stop the measurement of all the other runs.
     return [_Group(queue, *row) for row in rows if isinstance(row.version, int) and row.due_at is not None]
 

@@ -157,9 +157,8 @@ class QueueStore(Repository):
         dead = self._count_in_state(connection, RunState.DEAD_LETTERED)
         waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, now=now)
         scheduled = self._count_scheduled(connection)
-        declared = connection.execute(
-            select(queues.c.name).where(queues.c.namespace == self._context.namespace)
-        ).scalars()
+        query = select(queues.c.name, queues.c.is_paused).where(queues.c.namespace == self._context.namespace)
+        is_paused = {str(row.name): bool(row.is_paused) for row in connection.execute(query)}
 
         def build_counts(name: str) -> QueueCounts:
             total, ready, age = waiting[name]
@@ -171,9 +170,10 @@ class QueueStore(Repository):
                 running=running[name][0],
                 dead_lettered=dead.get(name, 0),
                 ready_retries=min(due_retries.get(name, 0), ready),
+                is_paused=is_paused.get(name, False),
             )
 
-        names = sorted({*map(str, declared), *waiting, *running, *dead})
+        names = sorted({*is_paused, *waiting, *running, *dead})
         return Backlog(queues={name: build_counts(name) for name in names}, scheduled=scheduled)
 
     @reads

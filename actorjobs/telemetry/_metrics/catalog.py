@@ -182,6 +182,9 @@ OLDEST_AGE = _gauge(
     WAIT_REASON,
     is_global=True,
 )
+QUEUE_PAUSED = _gauge(
+    "actorjobs.queue.paused", "{state}", "1 if the queue is paused, otherwise 0", *_QUEUE, is_global=True
+)
 SCHEDULE_OVERDUE = _gauge(
     "actorjobs.schedule.overdue", "s", "Delay of the most overdue schedule, or 0 if all are on time", is_global=True
 )

@@ -14,7 +14,7 @@ import pytest
 
 from actorjobs._runtime import metrics as runtime_metrics
 from tests.brokers.topologies import forget
-from tests.telemetry.metrics.test_dashboards import RULE_FILES
+from tests.telemetry.metrics.test_dashboards import RULE_FILES, RULES
 from tests.telemetry.support.incidents import INCIDENTS, QUEUES, Incident, Scene, limited, work
 from tests.telemetry.support.prometheus import ROOT, Programs
 from tests.telemetry.support.recording import format_labels
@@ -46,6 +46,22 @@ def build_checks(incident: Incident, minutes: int) -> list[dict[str, Any]]:
 
 def test_documentation_lists_every_incident() -> None:
     assert f"\n\n{format_table()}\n\n" in (ROOT / "docs/production/metrics.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.long
+def test_database_outage_of_a_retired_environment_expires(prometheus_programs: Programs, tmp_path: Path) -> None:
+    names = ("actorjobs_worker_slots_limit", 'actorjobs_worker_errors{actorjobs_worker_component="lease"}')
+    rule = "actorjobs:database_unreachable"
+    test = {
+        "input_series": [{"series": name, "values": "1"} for name in names],
+        "promql_expr_test": [
+            {"expr": rule, "eval_time": "6d23h", "exp_samples": [{"labels": rule, "value": 1}]},
+            {"expr": rule, "eval_time": "7d1h", "exp_samples": []},
+        ],
+    }
+    path = tmp_path / "retired.yaml"
+    path.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "4m", "tests": [test]}))
+    subprocess.run([prometheus_programs.promtool, "test", "rules", path], check=True)
 
 
 @pytest.fixture

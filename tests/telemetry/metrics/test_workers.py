@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._runtime import metrics as runtime_metrics
+from actorjobs._store.admin import wait_reasons
 from actorjobs._store.reports import Backlog, WorkerInfo
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.status import WorkerStatus
@@ -108,6 +109,32 @@ async def test_age_is_reported_by_reason_for_waiting(make_runtime: MakeRuntime, 
         await measured.until(lambda: reasons() == expected)
         await runtime.dispatch_many([latched.envelope(Work(n=n)) for n in range(2)])
         await measured.until(lambda: reasons() == {*expected, ("work", "queued")})
+
+
+async def test_large_paused_backlog_hides_no_other_run(
+    make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wait_reasons, "MAX_GROUPS", 1)
+    async with make_runtime(Measured(), store=every_url).client() as client:
+        await client.limits.pause(f"job={blocking.name}")
+        await client.limits.pause("tenant=unpaid")
+        for job, tenant in ((blocking, "a"), (blocking, "b"), (latched, "unpaid"), (latched, "a")):
+            await job.options(tenant=tenant).dispatch(Work())
+        assert set(await client.store.runs.oldest_ages(["work"])) == {("work", "paused"), ("work", "no_worker")}
+
+
+async def test_depth_is_reported_without_ages_if_their_query_fails(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise RuntimeError("The query failed.")
+
+    monkeypatch.setattr(wait_reasons, "_fetch_groups", fail)
+    measured = Measured()
+    async with make_runtime(measured, context=Latch, grace=0) as runtime:
+        await runtime.dispatch_many([latched.envelope(Work(n=n)) for n in range(3)])
+        await measured.until(lambda: measured.values("actorjobs.queue.depth", STATE).get("ready") == 1)
+        assert not measured.points("actorjobs.queue.oldest_age")
 
 
 @pytest.mark.slow

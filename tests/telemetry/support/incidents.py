@@ -171,6 +171,12 @@ async def saturation(scene: Scene) -> None:
     await scene.expect_waiting("queued", "paused", **{BUSY: 2})
 
 
+@incident("Hung attempts fill all slots and their limit", stuck("default"))
+async def hung_attempts(scene: Scene) -> None:
+    await scene.web.dispatch_many([work.envelope(), limited.envelope(), limited.envelope()])
+    await scene.expect_waiting("limited", **{BUSY: 2})
+
+
 @incident("RabbitMQ is down, so published jobs can't arrive", Alert("ActorjobsBrokerDisconnected", "page"))
 async def broker_outage(scene: Scene) -> None:
     cut(*(process.broker for process in scene.processes))
@@ -219,6 +225,12 @@ async def pauses(scene: Scene) -> None:
     await scene.web.dispatch(work.options(queue="reports").envelope())
     await scene.web.queues.pause("reports")
     await scene.expect_waiting("paused", "paused", "paused")
+
+
+@incident("A paused queue with published jobs has no worker")
+async def paused_published_jobs(scene: Scene) -> None:
+    await scene.web.queues.pause("reports")
+    await unserved_published_jobs(scene)
 
 
 @incident("A limit delays runs")
