@@ -25,8 +25,6 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.versions.links import UPCAST_REFUSED
-from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
@@ -79,7 +77,6 @@ class Executor:
         self._tracer = self.services.tracer if self.services.tracer.is_on else None
         self.variables = contextvars.copy_context()
         self._is_draining = False
-        self._jobs_with_changed_keys: set[str] = set()
         self._unstarted: dict[str, tuple[Claim, asyncio.Event, asyncio.Event]] = {}
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
@@ -160,13 +157,10 @@ class Executor:
         Raises:
             EncryptionKeyMissing: The store could not decrypt the claim.
             UnknownJob: The job is not registered.
-            PayloadInvalid: The run is a chain link that would mix two versions.
         """
         claim = attempt.claim
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
         definition = self.services.registry.jobs[claim.job]
-        if needs_upcast(definition, claim.version):
-            await self._check_upcast(claim, definition)
         runner = self.select_runner(definition, attempt.slot)
         if runner.is_isolated:  # The child process validates the arguments, but has no store.
             await self._fit_arguments(attempt, definition)
@@ -174,21 +168,6 @@ class Executor:
         attempt.threads.is_exclusive = self.is_exclusive(claim)
         attempt.ctx = await self.new_context(attempt, definition)
         return definition, runner
-
-    async def _check_upcast(self, claim: Claim, definition: Definition) -> None:
-        if await self.services.store.jobs.has_merged_result(claim.run_id):
-            raise PayloadInvalid(UPCAST_REFUSED)
-        if claim.job in self._jobs_with_changed_keys:
-            return
-        names = self.services.registry.partitions.key_fields(claim.job, claim.queue)
-        if name := find_changed_field(definition, claim.payload, claim.version, names):
-            self._jobs_with_changed_keys.add(claim.job)
-            logger.warning(
-                "The upcast of %s changes %r, which a by= names, so the job's order and limits may not hold. "
-                "To change such a field, declare a new job.",
-                claim.job,
-                name,
-            )
 
     async def _fit_arguments(self, attempt: RunningAttempt, definition: Definition) -> None:
         claim = attempt.claim

@@ -26,6 +26,8 @@ from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._jobs.sessions import track_sessions
+from actorjobs._jobs.versions.links import UPCAST_REFUSED
+from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import is_new_checkpoint
@@ -43,6 +45,7 @@ from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
     LeaseLost,
+    PayloadInvalid,
     StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
@@ -67,12 +70,15 @@ class ContextBuilder:
 
     def __post_init__(self) -> None:
         self.loop = asyncio.get_running_loop()
+        self._jobs_with_changed_keys: set[str] = set()
         track_sessions()
         if self.keep_logs is not None and self.keep_logs.all_loggers:
             install_capture()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
         claim = attempt.claim
+        if needs_upcast(definition, claim.version):
+            await self._check_upcast(claim, definition)
         if (claim.attempt > 1 or claim.replay_of) and not definition.is_durable:
             await self._check_no_journal(claim)
         backend = StoreBackend(self, attempt, definition)
@@ -101,6 +107,21 @@ class ContextBuilder:
             stored = StoredJournal(attempt, self.services, self.journal_writer)
             stored.journal = self.journal_writer.journals[claim.run_id] = attach_journal(ctx, stored, options)
         return ctx
+
+    async def _check_upcast(self, claim: Claim, definition: Definition) -> None:
+        if await self.services.store.jobs.has_merged_result(claim.run_id):
+            raise PayloadInvalid(UPCAST_REFUSED)
+        if claim.job in self._jobs_with_changed_keys:
+            return
+        names = self.services.registry.partitions.key_fields(claim.job, claim.queue)
+        if name := find_changed_field(definition, claim.payload, claim.version, names):
+            self._jobs_with_changed_keys.add(claim.job)
+            logger.warning(
+                "The upcast of %s changes %r, which a by= names, so the job's order and limits may not hold. "
+                "To change such a field, declare a new job.",
+                claim.job,
+                name,
+            )
 
     async def _check_no_journal(self, claim: Claim) -> None:
         try:
