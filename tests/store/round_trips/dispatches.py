@@ -141,6 +141,8 @@ async def take_over(trial: Trial, outcome: Outcome | None, **fields: Any) -> Non
         await finish(trial, claims, outcome, permanent=True)
     with trial.measure():
         ids = await accepted(store, *build(trial, **fields))
+        if outcome is None:
+            await finish(trial, claims, Outcome.FAILED)
     assert [run.batch for run in await store.runs.get_each(ids)] == batches
     assert [link.depends_on_id for link in await store.dependencies.list_for_runs(dependents)] == ids
 

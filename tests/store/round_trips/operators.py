@@ -79,17 +79,14 @@ async def replay(trial: Trial) -> None:
     assert [run.replayed_as for run in await trial.store.runs.get_each(ids)] == replays
 
 
-@operation("running", has_failed=False)
-@operation("canceled", has_failed=True)
-async def expire_successors_of(trial: Trial, has_failed: bool) -> None:
+@operation()
+async def expire_duplicates_of_running(trial: Trial) -> None:
     store = trial.store
     batches = await open_batches(trial)
     claims = await start(trial, build(trial, DEBOUNCE, batch=batches))
     ids = [claim.run_id for claim in claims]
     dependents = await accepted(store, *map(after, ids))
     await accepted(store, *build(trial, DEBOUNCE, expires_in=0))
-    if has_failed:
-        await finish(trial, claims, Outcome.FAILED)
     with trial.measure():
         await expire(store, trial.size)
     assert [run.batch for run in await store.runs.get_each(ids)] == batches
