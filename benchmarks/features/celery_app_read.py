@@ -38,7 +38,7 @@ def main() -> None:
 
         django.setup()
     module = importlib.import_module("moved_jobs")
-    jobs = {name: job for job in find_definitions(module) for name in (job.name, *job.aliases)}
+    jobs = {name: job for job in find_definitions(module) for name in (job.name, *job.routing_keys)}
     tasks = {str.__str__(name): task for name, task in app.tasks.items() if not name.startswith("celery.")}
     schedules = {schedule.name: schedule for schedule in _get_schedules(module)}
     entries: dict[str, Any] = dict(app.conf.beat_schedule)

@@ -114,6 +114,29 @@ async def test_next_generation_has_the_new_timeout(sqlite_url: str, clock: aj.Vi
     assert (run.state, run.generation, run.timeout) == ("succeeded", 2, None)
 
 
+async def test_endless_run_moves_to_another_queue_by_a_replay(sqlite_url: str, clock: aj.VirtualClock) -> None:
+    billed: list[tuple[float, str]] = []
+
+    async def handler(payload: Report, ctx: aj.DurableContext) -> None:
+        async def bill() -> None:
+            billed.append((payload.seconds, ctx.queue))
+
+        await ctx.step("bill", bill)
+        await ctx.sleep("pause", HOUR)
+        raise aj.ContinueAsNew(Report(seconds=payload.seconds + 1))
+
+    async with aj.Runtime(store=sqlite_url, jobs=[aj.job("report", queue="old")(handler)], clock=clock) as old:
+        handle = await dispatch(old)
+        await clock.advance(1.5 * HOUR)
+        await handle.cancel()
+        await clock.settle()
+    async with aj.Runtime(store=sqlite_url, jobs=[aj.job("report", queue="new")(handler)], clock=clock) as new:
+        *_, last = await new.runs.steps(handle.id)
+        await new.runs.replay(handle.id, from_step=last.name)
+        await clock.advance(1.2 * HOUR)
+    assert billed == [(0, "old"), (1, "old"), (2, "new")]
+
+
 async def test_max_attempts_of_a_hand_built_envelope_is_rejected(deploy: Deploy) -> None:
     async with deploy().client() as runtime:
         with pytest.raises(aj.InvalidOption, match=r"retry=Retry\(1\)"):
@@ -136,6 +159,9 @@ async def test_retired_queue_is_reported_and_avoided_by_replays(deploy: Deploy) 
         assert "does not serve queue old" in group.reason
         await put_schedule(new)
         await new.runs.cancel(handle.id)
+        with pytest.raises(aj.RunStateConflict, match="'old' is no longer declared"):
+            await new.runs.retry(handle.id)
+        assert [run_id for run_id, _ in (await new.runs.retry_many(job="report")).failed] == [handle.id]
         assert (await (await new.runs.replay(handle.id)).run()).queue == "new"
         assert not (await new.check_pending()).incompatible
 

@@ -347,7 +347,7 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
     elif snapshot.recovery.advice:
         yield snapshot.recovery.advice
     elif run.state in REOPENABLE and not brief:
-        yield "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
+        yield "`runs retry` gives it another attempt, and `runs replay` dispatches it as a new run."
 
 
 def _has_refused_input(run: Run) -> bool:

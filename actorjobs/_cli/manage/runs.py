@@ -344,7 +344,7 @@ async def retry(
 ) -> None:
     """Retry one run, or all runs that match a filter.
 
-    Each dead-lettered, canceled or expired run gets one more attempt.
+    Each dead-lettered, canceled or expired run gets another attempt.
     """
     options = {"reason": reason} | check_single_run_options(selection, from_step=from_step, force=force or None)
     await change(runtime, "retry", selection, as_json, **options)

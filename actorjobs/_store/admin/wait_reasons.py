@@ -86,7 +86,7 @@ def _fetch_groups(
     tenant = case((groups.c.tenant.in_(["", *tenants]), groups.c.tenant))
     position = func.row_number().over(partition_by=(groups.c.job, groups.c.version, tenant), order_by=groups.c.due_at)
     ranked = select(groups, position.label("position")).subquery()
-    oldest = select(*(ranked.c[column.name] for column in groups.c)).where(ranked.c.position <= MAX_GROUPS)
+    oldest = select(*ranked.c[tuple(groups.c.keys())]).where(ranked.c.position <= MAX_GROUPS)
     rows = connection.execute(oldest.order_by(ranked.c.due_at))
     # A corrupt row must not stop the measurement of all the other runs.
     return [_Group(queue, *row) for row in rows if isinstance(row.version, int) and row.due_at is not None]

@@ -36,7 +36,7 @@ class MetricsServer:
         """
         try:
             from opentelemetry.exporter.prometheus import PrometheusMetricReader
-            from prometheus_client import make_wsgi_app
+            from prometheus_client import make_wsgi_app  # pyright: ignore[reportUnknownVariableType]
         except ModuleNotFoundError as error:
             raise InvalidOption(f"Prometheus metrics require {error.name}. Install actorjobs[otel].") from None
         if get_meters(None) is not None:
@@ -47,7 +47,7 @@ class MetricsServer:
             listener = listen_on_all_interfaces(self.port)
         except OSError as error:
             raise InvalidOption(f"Cannot listen on metrics port {self.port}: {error.strerror or error}") from None
-        server = _create_server(listener, make_wsgi_app())
+        server = _create_server(listener, make_wsgi_app())  # pyright: ignore[reportUnknownArgumentType]
         thread = threading.Thread(target=server.serve_forever, name="actorjobs-metrics", daemon=True)
         thread.start()
         self._serving = server, thread
