@@ -34,7 +34,8 @@ class Recovery(NamedTuple):
         can_replay: Whether a new run may repeat the run.
         starts_over: Whether that new run needs an empty journal and new idempotency keys.
         from_steps: The steps that a retry may start from, or `None` for all of them.
-        after_failure: The plain steps that were recorded after the run's failure.
+        after_failure: The plain steps that were recorded after a failed operation.
+        caught: The failed operations that only a retry with `from_step` repeats.
     """
 
     advice: str = ""
@@ -43,6 +44,7 @@ class Recovery(NamedTuple):
     starts_over: bool = False
     from_steps: frozenset[str] | None = None
     after_failure: tuple[str, ...] = ()
+    caught: tuple[str, ...] = ()
 
     def allows_retry(self, from_step: str | None = None) -> bool:
         return self.can_retry if from_step is None else self.from_steps is None or from_step in self.from_steps
@@ -71,19 +73,14 @@ def find_endings(journal: Sequence[Entry]) -> list[Entry]:
 
 def select_repeatable(endings: list[Entry], compensations: Sequence[Entry]) -> list[Entry]:
     """Return the endings that a retry can repeat without ignoring a compensation."""
-    is_rolling_back = any(entry.state != StepState.DONE for entry in compensations) or any(
-        entry.state == StepState.CANCELED or is_followed(entry, compensations) for entry in endings
-    )
-    if compensations and is_rolling_back:
-        return [entry for entry in endings if _is_resumable(entry, compensations)]
-    return endings
+    return [entry for entry in endings if _is_resumable(entry, compensations)]
 
 
 def _is_resumable(entry: Entry, compensations: Sequence[Entry]) -> bool:
-    """Return `True` for an unfinished compensation, the last compensation, or a later operation."""
+    """Return `True` for an unfinished compensation, the last one, or an operation that follows them all."""
     if entry.is_compensation:
         return entry.state != StepState.DONE or not is_followed(entry, compensations)
-    return any(follows(entry, other) for other in compensations) and not is_followed(entry, compensations)
+    return all(follows(entry, other) for other in compensations)
 
 
 def decide_recovery(
@@ -136,8 +133,25 @@ def decide_recovery(
         if recovery.starts_over and recovery.can_replay:
             advice += f" Otherwise, {_REPLAY_ADVICE}"
         recovery = recovery._replace(advice=advice, can_retry=False)
-    steps = (entry.name for entry in entries if entry.role == Role.AFTER_FAILURE and entry.kind in STEP_KINDS)
-    return recovery._replace(after_failure=tuple(steps))
+    return recovery
+
+
+def with_failures(recovery: Recovery, journal: Sequence[Entry]) -> Recovery:
+    """Add the details that explain a recovery, given the whole journal in order."""
+    failures = [entry for entry in journal if entry.state == StepState.FAILED]
+    earliest = {entry.branch: entry for entry in reversed(failures)}.values()
+    plain_steps = (entry for entry in journal if entry.kind in STEP_KINDS and not entry.is_compensation)
+    after_failure = tuple(
+        entry.name
+        for entry in plain_steps
+        if entry.role == Role.AFTER_FAILURE or any(follows(entry, failure) for failure in earliest)
+    )
+    caught = tuple(
+        entry.name
+        for entry in failures
+        if entry.role is None and recovery.allows_retry(entry.name) and is_followed(entry, journal)
+    )
+    return recovery._replace(after_failure=after_failure, caught=caught)
 
 
 def _decide_from_journal(entries: Sequence[Entry]) -> Recovery:
@@ -176,7 +190,7 @@ def _decide_after_compensation(entries: Sequence[Entry], compensations: Sequence
         )
     else:
         advice = (
-            f"It has compensated in step {last.name!r}, so it cannot repeat an earlier operation. "
+            f"It has compensated in step {last.name!r}, so it cannot repeat an earlier or concurrent operation. "
             "If the handler has more to do after that step, retry the run from that step."
         )
     advice = f"{advice} {_REPLAY_ADVICE} {_FORCE_ADVICE}"

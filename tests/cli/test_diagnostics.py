@@ -114,6 +114,13 @@ async def undo(ctx):
 
 @aj.job("orders:ship")
 async def ship(ctx: aj.DurableContext) -> None:
+    async def notify() -> None:
+        try:
+            print()
+        except OSError:
+            await ctx.dispatch(ship)
+            raise
+
     try:
         await ctx.step("ship", print)
     except aj.StepFailed:
@@ -123,6 +130,9 @@ async def ship(ctx: aj.DurableContext) -> None:
         await ctx.options(shield=True).step("alert", print)
         await ctx.step("log", print)  # actorjobs: ignore
         await ctx.options(shield=False).step("release", print)  # Reported
+        await ctx.dispatch(ctx.run_id, ship)  # Reported
+        await ctx.compensate("recall", lambda: ctx.dispatch_sync(ship).id)
+        await ctx.compensate("notify", notify)
         await undo(ctx)
         raise
 

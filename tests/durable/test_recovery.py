@@ -415,7 +415,7 @@ async def test_run_that_only_sent_an_alert_can_be_retried(sqlite_url: str) -> No
     async with JobHarness(job, store=sqlite_url) as harness:
         runs = harness.runtime.runs
         run = await perform(harness, job.dispatch())
-        assert "1 plain step after the failure: 'alert'" in " ".join((await runs.explain(run.id)).reasons)
+        assert "1 plain step after a failure: 'alert'" in " ".join((await runs.explain(run.id)).reasons)
         await perform(harness, runs.retry_many(job=job.name))
         assert ((await run.run()).state, done) == ("succeeded", ["charge", "ship", "alert", "ship"])
 
@@ -475,3 +475,84 @@ async def test_only_a_later_compensation_forbids_the_retry_of_a_child(
         await perform(harness, runs.retry_many(job=pack.name))
         later, earlier = await runs.list(job=pack.name)
         assert (earlier.state, later.state) == ("succeeded" if method == "step" else "dead_lettered", "succeeded")
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("tries", "has_own_compensation"), [(1, False), (2, False), (1, True)])
+async def test_compensation_forbids_a_retry_in_a_sibling_branch(
+    sqlite_url: str, tries: int, has_own_compensation: bool
+) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        async def ship() -> None:
+            if has_own_compensation:
+                await ctx.compensate("release", do, "release")
+            await ctx.options(retry=aj.Retry(tries, aj.Fixed(3))).step("ship", flaky, "ship", tries)
+
+        async def refund() -> None:
+            await ctx.sleep("pause", 1)
+            await ctx.compensate("refund", do, "refund")
+
+        await ctx.gather(ship(), refund())
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        runs = harness.runtime.runs
+        run = await perform(harness, job.dispatch())
+        for from_step in (None, "ship"):
+            with pytest.raises(aj.RunStateConflict, match="has compensated"):
+                await runs.retry(run.id, from_step=from_step)
+        await perform(harness, runs.retry(run.id, from_step="refund"))
+        assert done.count("ship") == tries
+        await perform(harness, runs.retry(run.id, from_step="ship", force=True))
+        assert (await run.run()).state == "succeeded"
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("alert_failures", [0, 1])
+async def test_explain_shows_how_to_repeat_a_caught_failure(sqlite_url: str, alert_failures: int) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", do, "charge")
+        try:
+            await ctx.step("ship it", flaky, "ship")
+        except aj.StepFailed:
+            await ctx.step("log", do, "log")
+            await ctx.step("alert", flaky, "alert", alert_failures)
+        else:
+            return
+        raise Declined
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        runs = harness.runtime.runs
+        run = await perform(harness, job.dispatch())
+        reasons = " ".join((await runs.explain(run.id)).reasons)
+        assert "2 plain steps after a failure: 'log', 'alert'" in reasons
+        assert "`runs retry --from-step 'ship it'`" in reasons
+        await perform(harness, runs.retry(run.id, from_step="ship it"))
+        assert (await run.run()).state == "succeeded"
+
+
+async def test_compensation_that_returns_a_handle_is_advised_to_return_its_id(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.compensate("undo", pack.dispatch)
+
+    message = (await run_to_completion(sqlite_url, handler, pack)).error.message
+    assert "a function that returns the run's ID" in message
+    assert "ctx.dispatch" not in message
+
+
+@pytest.mark.slow
+async def test_replays_keep_their_keys_after_shielded_cleanup(sqlite_url: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", call, "charge")
+        try:
+            await ctx.step("ship", call, "ship")
+        finally:
+            await ctx.options(shield=True).step("clean", do, "clean")
+
+    job = define(handler, retry=ONCE)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        run = await perform(harness, job.dispatch(), "ship")
+        for _ in range(2):
+            await perform(harness, harness.runtime.runs.replay(run.id))
+        assert done == ["charge", "clean", "ship", "clean", "clean"]

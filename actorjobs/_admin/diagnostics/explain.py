@@ -6,6 +6,7 @@ run's status and the reasons for it from that snapshot.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -337,9 +338,15 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
     if steps := snapshot.recovery.after_failure:
         names = ", ".join(map(repr, steps[:MAX_ENTRIES_SHOWN])) + (", and more" if steps[MAX_ENTRIES_SHOWN:] else "")
         yield (
-            f"It recorded {plural(len(steps), 'plain step')} after the failure: {names}. "
+            f"It recorded {plural(len(steps), 'plain step')} after a failure: {names}. "
             "A retry or replay assumes that plain steps have undone nothing."
         )
+    if run.replayed_as is None:
+        for name in snapshot.recovery.caught[-MAX_ENTRIES_SHOWN:]:
+            yield (
+                f"Its handler caught the failure of {name!r}. "
+                f"To repeat that operation and those after it, use `runs retry --from-step {shlex.quote(name)}`."
+            )
     if run.replayed_as is not None:
         yield f"It has been superseded by run {run.replayed_as}."
     elif run.state is RunState.DEAD_LETTERED and _has_refused_input(run):

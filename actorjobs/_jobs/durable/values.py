@@ -87,7 +87,7 @@ def _cached_return_codec(function: Callable[..., Any], owner: type) -> codec.Typ
 def _build_return_codec(function: Callable[..., Any], owner: type) -> codec.TypeCodec:
     returns = _return_type(function, owner)
     if (get_origin(returns) or returns) is RunHandle:
-        raise InvalidOption('A RunHandle cannot be stored. Use ctx.dispatch("name", job, ...), or return its ID.')
+        raise InvalidOption("A RunHandle cannot be stored. Dispatch inside a function that returns the run's ID.")
     return type_codec(returns)
 
 

@@ -23,7 +23,7 @@ from actorjobs._model.journal import (
     step_digest,
 )
 from actorjobs._model.lifecycle import REOPENABLE
-from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable
+from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable, with_failures
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext, finished_digest
 from actorjobs._store.dependencies.batches import detach_batches
@@ -66,7 +66,8 @@ class _Plan(NamedTuple):
 def load_recovery(context: StoreContext, connection: Connection, run_id: str) -> Recovery:
     """Return the ways in which a run may be recovered."""
     ancestor = find_compensated_ancestors(context, connection, [run_id]).get(run_id)
-    return _Recoveries(context, connection, [run_id]).decide(run_id, ancestor)
+    recovery = _Recoveries(context, connection, [run_id]).decide(run_id, ancestor)
+    return with_failures(recovery, _load_journals(connection, [run_id])[run_id])
 
 
 class _Recoveries:

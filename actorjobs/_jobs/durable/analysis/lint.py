@@ -340,7 +340,8 @@ class _Linter:
         for call in (node for statement in block for node in _unscoped(statement) if isinstance(node, ast.Call)):
             if _IGNORE.search(function.source.text(call)):
                 continue
-            if function.operation(call) in ("step", "dispatch") and not _is_shielded(call):
+            # Outside a step, only a named dispatch is valid, so the name need not be a literal.
+            if function.method(call) in ("step", "dispatch") and not _is_shielded(call):
                 self.warnings.add(Violation(function.source.path, call.lineno, _PLAIN_STEP))
             elif (callee := function.callee(call)) is not None and callee not in seen:
                 seen.add(callee)
