@@ -109,6 +109,8 @@ def test_check_reports_mistakes_in_durable_handlers(shell: Shell, cli: Cli) -> N
 REFUNDING = """\
 import actorjobs as aj
 
+NAME = "return"
+
 async def undo(ctx):
     await ctx.dispatch("undo", ship)  # Reported
 
@@ -130,7 +132,7 @@ async def ship(ctx: aj.DurableContext) -> None:
         await ctx.options(shield=True).step("alert", print)
         await ctx.step("log", print)  # actorjobs: ignore
         await ctx.options(shield=False).step("release", print)  # Reported
-        await ctx.dispatch(ctx.run_id, ship)  # Reported
+        await ctx.dispatch(NAME, ship)  # Reported
         await ctx.compensate("recall", lambda: ctx.dispatch_sync(ship).id)
         await ctx.compensate("notify", notify)
         await undo(ctx)

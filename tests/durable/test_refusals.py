@@ -332,7 +332,7 @@ async def test_dispatch_as_a_step_function_points_to_the_named_form(sqlite_url: 
 
     finished = await run_to_completion(sqlite_url, handler, note)
     assert (finished.error.name, done) == ("InvalidOption", [])
-    assert 'Use ctx.dispatch("name", job, ...)' in finished.error.message
+    assert "a function that returns the run's ID" in finished.error.message
 
 
 @pytest.mark.slow

@@ -106,8 +106,12 @@ class _Function(NamedTuple):
         """Return the method that a node calls, if the call is an operation."""
         method = self.method(node)
         if method == "dispatch" and isinstance(node, ast.Call):
-            is_named = node.args and (isinstance(node.args[0], ast.JoinedStr) or self.constant_name(node))
-            return method if is_named else None
+            if not node.args:
+                return None
+            is_literal = isinstance(node.args[0], ast.JoinedStr) or self.constant_name(node)
+            # A local variable may hold a job instead of a name.
+            is_global_name = issubclass(type(self.source.resolve(node.args[0])), str)
+            return method if is_literal or is_global_name else None
         return method if method in (*_STEPS, *_WAITS, "gather") else None
 
     def constant_name(self, call: ast.Call) -> str | None:
@@ -340,8 +344,7 @@ class _Linter:
         for call in (node for statement in block for node in _unscoped(statement) if isinstance(node, ast.Call)):
             if _IGNORE.search(function.source.text(call)):
                 continue
-            # Outside a step, only a named dispatch is valid, so the name need not be a literal.
-            if function.method(call) in ("step", "dispatch") and not _is_shielded(call):
+            if function.operation(call) in ("step", "dispatch") and not _is_shielded(call):
                 self.warnings.add(Violation(function.source.path, call.lineno, _PLAIN_STEP))
             elif (callee := function.callee(call)) is not None and callee not in seen:
                 seen.add(callee)
