@@ -326,7 +326,7 @@ async def test_running_step_is_recorded_after_a_refusal_in_another_branch(sqlite
 
 
 @pytest.mark.slow
-async def test_dispatch_as_a_step_function_points_to_the_named_form(sqlite_url: str) -> None:
+async def test_dispatch_as_a_step_function_is_advised_to_return_an_id(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("mail", note.dispatch, "mail")
 
