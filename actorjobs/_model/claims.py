@@ -186,10 +186,14 @@ class Settlement:
         return self.traceparent
 
     @property
+    def has_started(self) -> bool:
+        """Whether the handler may have been called in this attempt."""
+        return self.outcome is not Outcome.INTERRUPTED or self.seconds is not None
+
+    @property
     def ends_expiry(self) -> bool:
         """Whether to clear the expiry time, because a started run never expires."""
-        has_started = self.outcome is not Outcome.INTERRUPTED or self.seconds is not None
-        return has_started and self.decision.state in WAITING
+        return self.has_started and self.decision.state in WAITING
 
 
 def release_claim(claim: Claim) -> Settlement:

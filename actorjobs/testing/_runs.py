@@ -232,6 +232,8 @@ class MemoryRuns:
             return None
         if rule.on_conflict == "replace" or (rule.while_ == "queued" and run.attempt):
             raise NeedsHarness("replacing a unique run")
+        if not run.attempt and run.expires_at is not None and run.expires_at <= new.run.inserted_at:
+            return None
         if rule.on_conflict == "raise":
             raise DuplicateRun(
                 f"Run {run.id} of {run.job} {describe_state(run.state)} and holds the same unique key. "

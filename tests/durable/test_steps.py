@@ -540,9 +540,9 @@ async def test_run_with_a_journal_is_not_replaced(every_url: str) -> None:
         return await ctx.step("ship", do, text)
 
     rules = aj.Unique(("doc",), while_="queued", on_conflict="replace"), aj.Unique(("doc",), on_conflict="replace")
-    for rule, expected in zip(rules, (["1", "2", "1", "2"], ["1", "1"]), strict=True):
+    for rule, expected in zip(rules, (["1", "1", "2", "2"], ["1", "1"]), strict=True):
         done.clear()
-        job = define(handler, unique=rule)
+        job = define(handler, unique=rule, limits=aj.Ordered(by="doc"))
         async with JobHarness(job, store=every_url) as harness:
             for value in "12":
                 await job.dispatch(value)

@@ -171,6 +171,8 @@ class Ledger:
         if entry.state is not RunState.RUNNING or (entry.attempt, entry.owner) != (fence.attempt, fence.owner):
             return self.settled.get(end)
         self._end(entry, settlement.decision, now)
+        if entry.is_waiting:
+            entry.unique_key = _key_after_requeue(entry, has_started=settlement.has_started or entry.attempt > 1)
         if settlement.ends_expiry:
             entry.expires_at = None
         self.settled[end] = entry.state
@@ -188,7 +190,6 @@ class Ledger:
         if entry.state in TERMINAL:
             entry.unique_key = _key_after_finish(entry.unique_key)
         else:
-            entry.unique_key = get_unique_key(entry.envelope)
             entry.available_at = now + timedelta(seconds=decision.delay)
             entry.seq += 1
 
@@ -212,7 +213,7 @@ class Ledger:
 
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state = advance(entry.state, Transition.REOPEN)
-        entry.unique_key = get_unique_key(entry.envelope)
+        entry.unique_key = _key_after_requeue(entry, has_started=entry.attempt > 0)
         if entry.available_at > now:
             entry.state = RunState.SCHEDULED
         entry.available_at = max(entry.available_at, now)
@@ -241,6 +242,13 @@ class Ledger:
 
 def get_unique_key(envelope: Envelope) -> UniqueKey | None:
     return None if envelope.unique is None else (envelope.unique["while_"], envelope.payload)
+
+
+def _key_after_requeue(entry: Entry, *, has_started: bool) -> UniqueKey | None:
+    rule = entry.envelope.unique
+    if has_started and rule is not None and rule["while_"] == "queued" and rule["on_conflict"] != "replace":
+        return ("started", entry.envelope.payload)
+    return get_unique_key(entry.envelope)
 
 
 def _key_after_finish(unique_key: UniqueKey | None) -> UniqueKey | None:

@@ -83,7 +83,8 @@ class Unique:
                 By default, all of them are compared.
             while_: `"active"` holds the key until the run finishes, and `"queued"`
                 holds it until the run starts. With `"queued"`, a started run is
-                canceled instead of retried if a newer run is waiting or has started.
+                canceled instead of retried if a newer run is waiting or has started,
+                unless it has recorded durable steps.
             period: Allow one run per fixed window of this length, even after that run
                 has succeeded. In seconds or as a `timedelta`, from 1 second to 366
                 days. Requires `while_="active"`.
@@ -91,6 +92,7 @@ class Unique:
                 `DuplicateRun`. `"replace"` updates the existing run if it is still
                 waiting. The run keeps its ID, loses its checkpoint, and takes the
                 payload, options, start time, and attempt limit of the new dispatch.
+                With `while_="queued"`, a durable job then needs an `Ordered` limit.
             max_wait: The maximum time by which replacements can postpone the start,
                 measured from the first dispatch, in seconds or as a `timedelta`.
                 Requires `on_conflict="replace"`.

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import compress
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, literal_column, select, update
@@ -30,6 +31,7 @@ from actorjobs._store.context import (
     StoreContext,
     build_events,
     fence_conditions,
+    finished_digest,
     reads,
     record_events,
     sanitize_text,
@@ -94,6 +96,13 @@ _REGISTERED = select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_
 _SUSPENDED = select(runs.c.id, runs.c.state, runs.c.attempt, runs.c.generation, runs.c.cancel_requested_at).where(
     among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES)
 )
+
+
+def _release_unique_keys(connection: Connection, saved: Iterable[tuple[Fence, Entry]]) -> None:
+    """Keep dispatches from joining runs that have recorded a cancellation, such as that of a deadline."""
+    run_ids = {fence.run_id for fence, entry in saved if entry.state == StepState.CANCELED}
+    query = select(runs.c.id).where(among(runs.c.id, run_ids), runs.c.unique_digest.is_not(None))
+    update_all(connection, connection.scalars(query).all(), unique_digest=finished_digest(connection))
 
 
 class JournalStore(TransactionalRepository):
@@ -177,6 +186,7 @@ class JournalStore(TransactionalRepository):
                 if the stored entry is already final.
         """
         has_waits = any(entry.kind == StepKind.WAIT for _, entry in items)
+        has_cancellations = any(entry.state == StepState.CANCELED for _, entry in items)
 
         def work(connection: Connection) -> list[bool]:
             saved = self._save(connection, items)
@@ -185,9 +195,13 @@ class JournalStore(TransactionalRepository):
                 (fence.run_id, entry.name) for (fence, entry), ok in pairs if ok and entry.kind == StepKind.WAIT
             ]
             unregister(connection, canceled)
+            if has_cancellations:
+                _release_unique_keys(connection, compress(items, saved))
             return saved
 
-        return await self._context.database.write(work, only=None if has_waits else "one statement")
+        return await self._context.database.write(
+            work, only=None if has_waits or has_cancellations else "one statement"
+        )
 
     def _save(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
         # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.

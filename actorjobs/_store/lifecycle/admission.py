@@ -35,6 +35,7 @@ from actorjobs._store.lifecycle.uniqueness import (
     find_replaceable,
     is_unique_while_queued,
     lock_duplicates,
+    release_overdue,
     replace,
 )
 from actorjobs._store.schema.bulk import MAX_LIST_SIZE, lock_rows, update_runs
@@ -368,9 +369,12 @@ class Admission:
         duplicates = lock_duplicates(self._context, connection, replacing)
         replaceable = find_replaceable(connection, duplicates.values())
         duplicates |= fetch_holders(
-            self._context, connection, "unique_digest", _without(new, replacing), ["state"], latest=True
+            self._context, connection, "unique_digest", _without(new, replacing), ["state", "expires_at"], latest=True
         )
         outcomes = _pop_own_runs(new, duplicates)
+        unchanged = {index: row for index, row in duplicates.items() if row["id"] not in replaceable}
+        for index in release_overdue(self._context, connection, unchanged):
+            del duplicates[index]  # The next insert takes the key.
         if STORE_CONNECTION not in connection.info:  # The run must see what the caller's transaction writes.
             joined = {
                 index: row

@@ -2,7 +2,8 @@
 
 A run that has released its key keeps a digest with the same prefix, so one index range
 contains all duplicates. A superseded run has no digest. Each run that starts removes its
-finished predecessors from the range, which therefore stays small.
+finished predecessors from the range, which therefore stays small. A run with a journal is
+never superseded, because no other run can finish or compensate its steps.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from operator import itemgetter
 
-from sqlalchemy import Connection, literal_column, select, tuple_
+from sqlalchemy import Boolean, Connection, literal_column, select, tuple_
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._jobs.options.unique import HASH_LENGTH
@@ -27,7 +28,7 @@ from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import HAS_STEPS_SQL, runs
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.dialect import KeyRange
-from actorjobs._store.sql.rows import Row, sanitize_row
+from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
 
 SUPERSEDED = "superseded by a newer run with the same unique key"
 LOCK_TIMEOUT = 0.02
@@ -35,8 +36,8 @@ LOCK_TIMEOUT = 0.02
 
 _RUNS = select(
     *runs.c[*KEY_COLUMNS, "tenant", "job", "unique_digest", "reason", "cancel_requested_at"],
-    *runs.c["attempt", "generation", "inserted_at", "claimed_at"],
-    literal_column(HAS_STEPS_SQL).label("has_steps"),
+    *runs.c["attempt", "generation", "inserted_at", "claimed_at", "uniqueness_config"],
+    literal_column(HAS_STEPS_SQL, Boolean).label("has_steps"),
 )
 _dispatch_order = itemgetter("inserted_at", "id")
 
@@ -44,6 +45,16 @@ _dispatch_order = itemgetter("inserted_at", "id")
 def is_released_at_start(digest: str | None) -> bool:
     """Return `True` for the digest of a run that is unique only while queued."""
     return digest is not None and digest[HASH_LENGTH : HASH_LENGTH + 1] not in ("w", "p")
+
+
+def keeps_latest(row: Row) -> bool:
+    """Return `True` if a started run takes its key back, because a dispatch would reset it.
+
+    Any other run would resume after its checkpoint or with fewer attempts, so a dispatch
+    must not join it.
+    """
+    rule = read_json_column(row, "uniqueness_config", dict, [])
+    return rule is not None and rule.get("on_conflict") == "replace"
 
 
 def _key_range(row: Row) -> KeyRange:
@@ -64,12 +75,18 @@ def _is_newer(duplicate: Row, run: Row) -> bool:
     """Return `True` if a duplicate has started with a newer payload than the run's."""
     if not _has_started(duplicate) or duplicate["id"] == run["id"]:
         return False
-    if not _has_started(run):
+    is_retried_without_key = any(row["attempt"] > 1 and not keeps_latest(row) for row in (duplicate, run))
+    if is_retried_without_key or not _has_started(run):
         return bool(_dispatch_order(duplicate) > _dispatch_order(run))
     # Runs are claimed in the order in which they held the key, except that a durable run resumes without it.
     resumes = duplicate["has_steps"] or duplicate["generation"] > 1
     held_key_at = duplicate["inserted_at" if resumes else "claimed_at"]
     return (held_key_at, _dispatch_order(duplicate)) > (run["claimed_at"], _dispatch_order(run))
+
+
+def _is_obsolete(run: Row, duplicate: Row) -> bool:
+    is_partly_done = run["has_steps"] and run["state"] != RunState.SUCCEEDED
+    return not is_partly_done and _is_newer(duplicate, run)
 
 
 class Supersession:
@@ -85,13 +102,13 @@ class Supersession:
         """Record in the older duplicates that these runs have started, which outlasts their deletion."""
         started = self._fetch(connection, (claim.run_id for claim in claims))
         duplicates = self._fetch_duplicates(connection, started)
-        newer = {old["id"]: run for run in started for old in duplicates[_key_range(run)] if _is_newer(run, old)}
+        newer = {old["id"]: run for run in started for old in duplicates[_key_range(run)] if _is_obsolete(old, run)}
         if not newer:
             return
         locked, _ = lock_runs(self._context, connection, newer)
-        older = [row for row in self._fetch(connection, locked) if _is_newer(newer[row["id"]], row)]
+        older = [row for row in self._fetch(connection, locked) if _is_obsolete(row, newer[row["id"]])]
         running = [row for row in older if row["state"] == RunState.RUNNING and not row["cancel_requested_at"]]
-        update_all(connection, (row["id"] for row in running if not row["has_steps"]), reason=SUPERSEDED)
+        update_all(connection, (row["id"] for row in running), reason=SUPERSEDED)
         finished = [row for row in older if row["state"] in TERMINAL]
         update_all(connection, (row["id"] for row in finished), unique_digest=None)
         if failed := [row for row in finished if row["state"] != RunState.SUCCEEDED and not row["replayed_as"]]:
@@ -99,7 +116,7 @@ class Supersession:
                 self._supersede(connection, failed, {row["id"]: newer[row["id"]]["id"] for row in failed})
 
     def before_settle(self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool) -> None:
-        """Supersede the runs that have a newer duplicate, and give the others their keys back."""
+        """Supersede the runs that have a newer duplicate, and give keys back to those that a dispatch may join."""
         context = self._context
         run_ids = {item.claim.run_id for item in settlements}
         locked, skipped = lock_runs(context, connection, run_ids, skip_locked=skip_locked)
@@ -109,6 +126,7 @@ class Supersession:
         rows = [row for row in self._fetch(connection, states) if not row["has_steps"]]
         if not rows:
             return
+        unstarted = {item.claim.run_id for item in settlements if item.claim.attempt == 1 and not item.has_started}
         with context.dialect.lock_timeout_scope(connection, LOCK_TIMEOUT) if skip_locked else nullcontext():
             self._lock_keys(connection, rows, nowait=skip_locked)
             successors = self.find_successors(connection, rows)
@@ -119,7 +137,7 @@ class Supersession:
                     superseded.append(row)
                 elif states[row["id"]] not in TERMINAL and not row["cancel_requested_at"]:
                     requeued.append(row)
-            self._reacquire_keys(connection, requeued)
+            self._reacquire_keys(connection, [row for row in requeued if row["id"] in unstarted or keeps_latest(row)])
             self._supersede(connection, superseded, successors)
 
     def find_successors(self, connection: Connection, rows: Sequence[Row]) -> dict[str, str]:

@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, case, literal, select
 
 from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.journal import StepState
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition
 from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events, sanitize_text
@@ -21,17 +22,18 @@ from actorjobs._store.dependencies.successors import (
     reopened_values,
     restore_dependents,
 )
-from actorjobs._store.durable.compensations import HAS_COMPENSATED
+from actorjobs._store.durable.compensations import HAS_COMPENSATED, IS_COMPENSATION
 from actorjobs._store.durable.wakeups import wake
-from actorjobs._store.lifecycle.supersession import Supersession, is_released_at_start
+from actorjobs._store.lifecycle.supersession import Supersession, is_released_at_start, keeps_latest
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
+    is_overdue,
 )
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.bulk import update_all, update_runs
 from actorjobs._store.schema.columns import UtcDateTime, among
-from actorjobs._store.schema.tables import dependencies, runs
+from actorjobs._store.schema.tables import dependencies, runs, steps
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
 from actorjobs.errors import DuplicateRun
@@ -117,7 +119,8 @@ def reopen(
     blocked = _block_dependents(connection, rows, now)
     pin(connection, rows, now)
     unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in blocked]
-    rejected |= _reacquire_unique_keys(context, connection, unique)
+    keyless = _find_resuming_without_key(connection, unique)
+    rejected |= _reacquire_unique_keys(context, connection, [row for row in unique if row["id"] not in keyless])
     done = [row for row in rows if row["id"] not in rejected]
     _change_all(connection, [row for row in done if row["id"] not in blocked], **reopened_values(now))
     if done:
@@ -150,8 +153,10 @@ def reschedule(
             holds its unique key.
     """
     pin(connection, rows, now)
-    displaced = [row for row in rows if row["uniqueness_config"] is not None and row["unique_digest"] is None]
-    rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if not row["cancel_requested_at"]])
+    unique = [row for row in rows if row["uniqueness_config"] is not None and not row["cancel_requested_at"]]
+    displaced = [row for row in unique if row["unique_digest"] is None or is_overdue(row, now)]
+    journaled = find_journaled(connection, [row["id"] for row in displaced])
+    rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if row["id"] not in journaled])
     by_state: dict[RunState, list[Row]] = {}
     for row in rows:
         if row["id"] not in rejected:
@@ -184,6 +189,15 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
     update_all(connection, (row["id"] for row in rows), **values)
 
 
+def _find_resuming_without_key(connection: Connection, rows: Sequence[Row]) -> set[str]:
+    """Return the IDs of the durable runs that have released their keys for good, or must finish compensating."""
+    if not rows:
+        return set()
+    released = find_journaled(connection, [row["id"] for row in rows if is_released_at_start(row["unique_digest"])])
+    unfinished = select(steps.c.run_id).where(IS_COMPENSATION, steps.c.state != StepState.DONE.value)
+    return {*released, *connection.scalars(unfinished.where(among(steps.c.run_id, [row["id"] for row in rows])))}
+
+
 def _reacquire_unique_keys(
     context: StoreContext, connection: Connection, rows: Sequence[Row]
 ) -> dict[str, DuplicateRun]:
@@ -210,8 +224,8 @@ def _reacquire_unique_keys(
     successors = Supersession(context).find_successors(connection, queued)
     errors |= {run_id: _replaced_error(run_id, newer_id) for run_id, newer_id in successors.items()}
     # A dispatch must not join a run that is partly done.
-    journaled = find_journaled(connection, [row["id"] for row in queued])
-    update_all(connection, {*successors, *journaled}, unique_digest=finished_digest(connection))
+    started = [row["id"] for row in queued if row["attempt"] and not keeps_latest(row)]
+    update_all(connection, {*successors, *started}, unique_digest=finished_digest(connection))
     return errors
 
 

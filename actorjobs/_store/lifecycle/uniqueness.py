@@ -5,8 +5,8 @@ does not acquire its key until it is unblocked, because its payload may be incom
 until then.
 
 The digest of a run that is unique only while queued ends with "q". A claim replaces the
-"q" with the run's ID, which frees the key for a newer run. The started run must then
-reacquire the key before it can be retried. See `supersession.py`.
+"q" with the run's ID, which frees the key for a newer run. The started run takes the
+key back only if a dispatch would replace it. See `supersession.py`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
-from actorjobs._store.context import StoreContext, build_events, record_events
+from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.schema.bulk import (
     Change,
     delete_rows,
     fetch_among,
     lock_rows,
+    update_all,
     update_rows,
     update_runs,
 )
@@ -68,8 +69,25 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
 
 def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
     """Lock and return the runs that hold the unique keys of new runs, for `replace`."""
-    columns = ("state", "attempt", "seq", "payload", "traceparent", "inserted_at", "first_inserted_at")
+    columns = ("state", "attempt", "seq", "payload", "traceparent", "inserted_at", "first_inserted_at", "expires_at")
     return fetch_holders(context, connection, "unique_digest", new, columns, lock=True, latest=True)
+
+
+def is_overdue(row: Row, now: datetime) -> bool:
+    """Return `True` if a waiting run can no longer start, although it has yet to be marked as expired."""
+    return row["state"] in WAITING and row["expires_at"] is not None and row["expires_at"] <= now
+
+
+def release_overdue(context: StoreContext, connection: Connection, duplicates: Mapping[K, Row]) -> set[K]:
+    """Free the keys of the runs that are past their expiry time, and return the dispatches to repeat."""
+    if not any(row["expires_at"] for row in duplicates.values()):
+        return set()
+    now = context.now(connection)
+    overdue = {index: row["id"] for index, row in duplicates.items() if is_overdue(row, now)}
+    locked = lock_rows(connection, select(*runs.c["id", "state", "expires_at"]), overdue.values())
+    run_ids = [row["id"] for row in locked if is_overdue(row, now)]
+    update_all(connection, run_ids, unique_digest=finished_digest(connection))
+    return set(overdue)
 
 
 def delay_until_commit(connection: Connection, duplicates: Mapping[K, Row]) -> set[K]:
@@ -242,6 +260,8 @@ def start_unique(
         started = [pending.pop(run_id) for run_id in list(pending) if run_id not in conflicts]
         update_runs(connection, {row["id"]: values[row["id"]] for _, row in started})
         duplicates = lock_duplicates(context, connection, pending)
+        for run_id in release_overdue(context, connection, duplicates):
+            del duplicates[run_id]
         duplicate_ids |= {run_id: row["id"] for run_id, row in duplicates.items()}
         pairs = [(row, pending.pop(run_id)) for run_id, row in duplicates.items()]
         pairs = [(row, run) for row, run in pairs if Unique.from_json(run[0].unique).on_conflict == "replace"]

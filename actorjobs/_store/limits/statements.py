@@ -22,7 +22,7 @@ from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import read_id
-from actorjobs._store.schema.tables import WAITING_DIGEST, WAITING_SQL, OrderRank
+from actorjobs._store.schema.tables import UNCLAIMED_DIGEST, WAITING_SQL, OrderRank
 from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, NewKeys
 from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
@@ -245,9 +245,10 @@ LIMIT :most {skipping}"""
             start=start_sql(syntax, now),
             columns=CLAIMED_SQL,
         )
+        # MySQL assigns from left to right, so `attempt` changes last.
         self._undo_claim = self._text(f"""
-UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, attempt = attempt - 1,
-  partition_key = '', unique_digest = {WAITING_DIGEST.format(id=syntax.id_text)} WHERE {syntax.in_ids}""")
+UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, partition_key = '',
+  unique_digest = {UNCLAIMED_DIGEST.format(id=syntax.id_text)}, attempt = attempt - 1 WHERE {syntax.in_ids}""")
 
     def _in_list(self, column: str, name: str) -> str:
         return self._syntax.in_list.format(column=column, name=name)

@@ -74,9 +74,11 @@ Such a run is partly done, even while it is suspended, so a newer duplicate neve
 replaces it.
 """
 
-WAITING_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL WHEN {HAS_STEPS_SQL} THEN unique_digest
+UNCLAIMED_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL
+  WHEN generation > 1 OR {HAS_STEPS_SQL} THEN unique_digest
+  WHEN attempt > 1 AND replace(uniqueness_config, '"replace"', '') = uniqueness_config THEN unique_digest
   ELSE replace(unique_digest, {{id}}, 'q') END"""
-"""The unique digest of a requeued run, which reacquires its unique key."""
+"""The unique digest of a run whose claim is undone, with the key if the run held it."""
 
 FINISHED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL ELSE {STARTED_DIGEST} END"
 """The unique digest of a finished run, which frees its unique key."""
@@ -159,7 +161,7 @@ class OrderRank(IntEnum):
 def settled_digest_sql(id_text: str, *, state: str, is_finished: str) -> str:
     """Build the unique digest of a run after a settlement, from SQL expressions."""
     return f"""CASE WHEN {state} = 'succeeded' THEN {SUCCEEDED_DIGEST}
-  WHEN {is_finished} THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END""".format(id=id_text)
+  WHEN {is_finished} THEN {FINISHED_DIGEST} ELSE unique_digest END""".format(id=id_text)
 
 
 def as_indexed(condition: str) -> Any:

@@ -145,7 +145,7 @@ class Uniqueness(StoreFixtures):
     async def test_while_queued_holds_unique_key_until_start(self, store: Store, state: RunState) -> None:
         rule = Unique(while_="queued")
         run = await brought_to(store, state, payload=PAYLOAD, unique=rule.to_json())
-        if state in WAITING:
+        if state in WAITING and not run.attempt:
             assert await dispatch_duplicate(store, unique(rule)) == run.id
         else:
             await accepted(store, unique(rule))
