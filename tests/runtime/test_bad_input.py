@@ -61,7 +61,7 @@ BAD_OPTIONS: dict[str, list[Any]] = {
     "retry": [3, "3", {"attempts": 3}],
     "idempotency_key": ["", "k" * 10_240, "a\0b", 5, "\ud800", "a\nb"],
     "queue": ["", "amq.direct", "q" * 256, "a/b", "a#b", "a\nb", "🦆", "Work", 5, "wrok"],
-    "tenant": ["", "t" * 129, "a\0b", 5],
+    "tenant": ["", "t" * 129, "a\0b", 5.0, True],
     "tags": ["tag", [""], [5], ["t" * 65], [f"t{n}" for n in range(21)]],
     "meta": [[1], "text", {"n": float("nan")}, {"x": "y" * 20_000}, {5: 1}],
     "unique": [True, "email", {"by": None}, aj.Unique(("missing",))],

@@ -99,7 +99,7 @@ class _Generator:
             case "release":
                 changes = [change for change, kinds in CHANGES.items() if kind in kinds]
                 specific = [change for change in changes if len(CHANGES[change]) < len(KINDS)]
-                return list(dict.fromkeys([pick(*changes), pick(*changes, *specific * 4)]))
+                return list(dict.fromkeys([pick(*changes), pick(*changes, *specific * 12)]))
             case "bulk":
                 action = pick("cancel", "retry", "retry", "replay", "replay", "reschedule", "delete", "delete")
                 return action, pick("all", job), *pick([], ["succeeded"] * (action == "delete"))

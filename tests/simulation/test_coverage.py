@@ -24,6 +24,7 @@ NOT_SIMULATED = {
     "Affects only how a run is displayed, found, or traced.": "title display_fields tags meta trace",
     "Rejects a value without reading any state.": "max_size",
     "A child process can share neither the ledger nor the virtual clock.": "isolation",
+    "Applies only to messages from a broker.": "routing_keys",
     "Only reads.": """
         Runs.attempts Runs.counts Runs.events Runs.find Runs.history Runs.logs Runs.messages
         Runs.progress Runs.statuses Runs.tail Runs.wait Batches.events Batches.list Limits.list Queues.list

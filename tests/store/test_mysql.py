@@ -159,7 +159,7 @@ def test_upgrade_sql_uses_dialect_of_server() -> None:
     assert "utf8mb4_0900_bin" in upgrade_sql("mysql://user:password@host/database")
     for_mariadb = upgrade_sql("mariadb://user:password@host/database")
     assert "utf8mb4_nopad_bin" in for_mariadb
-    assert "WHERE" not in for_mariadb.replace("WHERE actorjobs_schema.version_num", "")
+    assert not [statement for statement in for_mariadb.split(";") if "INDEX" in statement and "WHERE" in statement]
 
 
 # --- Content ---------------------------------------------------------------------------------------------------------

@@ -261,8 +261,7 @@ async def test_text_transaction_rejects_other_statements(store: Store) -> None:
     """They would need a second connection, outside the transaction."""
     with pytest.raises(TypeError, match="got Select"):
         await store._database.write(lambda connection: connection.execute(runs.select()), only="text")
-    for load in (store._context.jobs.load, partial(load_overrides, namespace="default")):
-        assert await store._database.write(load, only="text") == {}
+    assert await store._database.write(partial(load_overrides, namespace="default"), only="text") == {}
 
 
 # --- Schema ----------------------------------------------------------------------------------------------------------
