@@ -161,7 +161,7 @@ class Supersession:
         keys = {(row["tenant"], row["job"], _key_range(row).high) for row in rows}
         has_key = tuple_(runs.c.tenant, runs.c.job, runs.c.unique_digest).in_(sorted(keys))
         query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, has_key)
-        if connection.dialect.name != "sqlite":  # It has one writer, and would scan the index.
+        if self._context.dialect.syntax.locks:  # SQLite has one writer, and would scan the index.
             connection.execute(force_index(query, runs, "actorjobs_runs_unique").with_for_update(nowait=nowait))
 
     def _reacquire_keys(self, connection: Connection, rows: Sequence[Row]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 from sqlalchemy import NullPool, text
@@ -12,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 import actorjobs as aj
 from actorjobs._store.backends.postgres import database
 from actorjobs._store.schema.tables import HEAD
-from actorjobs._store.sql.migrate import upgrade
+from actorjobs._store.sql.migrate import _run_migrations, upgrade
 from tests.compatibility.schemas import build_schema, describe_schema
 from tests.store.databases import admin_engine, create_database, drop_database
 from tests.store.test_migrations import migrate
@@ -35,6 +36,14 @@ async def create_schema(url: str, version: str) -> AsyncEngine:
     return engine
 
 
+async def create_schema_without_index(url: str) -> AsyncEngine:
+    """Apply the migrations after 0003, whose new columns need a lock, but stop before the index is built."""
+    engine = await create_schema(url, "0003")
+    async with engine.begin() as connection:
+        await connection.run_sync(partial(_run_migrations, "head", defer_indexes=True))
+    return engine
+
+
 async def wait_for_build(engine: AsyncEngine) -> int:
     """Return the ID of the process that builds an index, once it waits for a writer."""
     query = "SELECT pid FROM pg_stat_progress_create_index WHERE datname = current_database() AND lockers_total > 0"
@@ -52,7 +61,7 @@ async def diagnose(url: str) -> list[str]:
 
 @pytest.mark.core
 async def test_build_blocks_no_write_and_survives_an_interruption(url: str) -> None:
-    engine = await create_schema(url, "0003")
+    engine = await create_schema_without_index(url)
     async with engine.begin() as slow_writer:
         await slow_writer.execute(WRITE)
         upgrading = asyncio.create_task(migrate(url))
@@ -79,7 +88,7 @@ async def test_concurrent_upgrades_build_the_declared_indexes(url: str, postgres
 
 @pytest.mark.long
 async def test_build_outlasts_the_statement_timeout(url: str) -> None:
-    engine = await create_schema(url, "0003")
+    engine = await create_schema_without_index(url)
     async with engine.begin() as slow_writer:
         await slow_writer.execute(WRITE)
         upgrading = asyncio.create_task(migrate(url))
