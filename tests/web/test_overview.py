@@ -128,4 +128,4 @@ async def test_queue_without_a_worker_has_no_time_to_drain(sqlite_url: str, cloc
         await runtime.dispatch_many([order.envelope(Order(id=number)) for number in range(4)])
         page = await render(runtime)
     assert "6/min" in page
-    assert "40 s" not in page
+    assert not re.search(r"[>\s]40 s", page)  # The clock warning can end in ".40 s".
