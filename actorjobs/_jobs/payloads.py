@@ -160,7 +160,7 @@ class ModelPayload:
     @cached_property
     def optional_fields(self) -> Mapping[str, str]:
         """The digest of each field's default, by dotted path."""
-        return _digest_defaults(_find_defaults(self.codec.annotation, ""))
+        return digest_defaults(_find_defaults(self.codec.annotation, ""))
 
     def encode_partial(self, /, **values: Any) -> tuple[Any, tuple[str, ...]]:
         """Encode a subset of the fields. See `PartialPayloads.encode`.
@@ -237,12 +237,12 @@ class ParametersPayload:
         """The digest of the default of each parameter and nested field, by dotted path."""
         parameters = self._signature.parameters
         nested = (pair for name, param in parameters.items() for pair in _find_defaults(param.annotation, f"{name}."))
-        return _digest_defaults([*self._defaults.items(), *nested])
+        return digest_defaults([*self._defaults.items(), *nested])
 
     @cached_property
     def optional_parameters(self) -> Mapping[str, str]:
         """The digest of each optional parameter's default, or "" if it has no digest."""
-        return dict.fromkeys(self._defaults, "") | _digest_defaults(self._defaults.items())
+        return dict.fromkeys(self._defaults, "") | digest_defaults(self._defaults.items())
 
     def is_dict(self, name: str) -> bool:
         """Return `True` if the parameter is annotated as any `dict` or `Mapping`."""
@@ -352,7 +352,7 @@ def _find_defaults(annotation: Any, prefix: str, parents: tuple[Any, ...] = ()) 
         yield from _find_defaults(part, prefix, parents)
 
 
-def _digest_defaults(defaults: Iterable[tuple[str, Any]]) -> dict[str, str]:
+def digest_defaults(defaults: Iterable[tuple[str, Any]]) -> dict[str, str]:
     """Hash the defaults, except those on which the members of a union disagree."""
     digests: dict[str, str] = {}
     for path, default in defaults:

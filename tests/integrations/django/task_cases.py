@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from anyio.from_thread import start_blocking_portal
@@ -17,6 +18,7 @@ from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django._tasks.api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
 from actorjobs.integrations.django._tasks.jobs import ANY_TASK
+from actorjobs.integrations.django.backend import build_scheduled_envelope
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.errands import search, startup
 from tests.integrations.django.errands.api import task
@@ -31,6 +33,7 @@ from tests.integrations.django.errands.tasks import (
     linger,
     number,
     process_id,
+    reindex,
     remind,
     snooze_once,
     synchronize,
@@ -155,6 +158,31 @@ class Tasks(TransactionTestCase):
             remind.enqueue()
         perform(reminder)
         assert reminder.return_value == 1
+
+    def test_new_optional_parameter_keeps_the_unique_key_and_runs_on_old_workers(self) -> None:
+        @job_options(unique=aj.Unique())
+        def upgraded(customer_id: int, is_full: bool = False, region: str = "eu") -> None: ...
+
+        upgraded.__module__ = synchronize.func.__module__
+        upgraded.__name__ = upgraded.__qualname__ = synchronize.name
+
+        def enqueue_upgraded(**kwargs: object) -> str:
+            with patch(synchronize.module_path, task(upgraded)) as declared:
+                envelope = build_scheduled_envelope(declared, kwargs)
+            return runtime._accept_many_sync([envelope], None)[0].run_id
+
+        first = synchronize.enqueue(1)
+        assert first.id == enqueue_upgraded(customer_id=1) == enqueue_upgraded(customer_id=1, region="eu")
+        result = synchronize.get_result(enqueue_upgraded(customer_id=2))
+        perform(result)
+        assert result.status == "SUCCESSFUL"
+
+    def test_stores_only_passed_arguments_and_the_defaults_that_options_name(self) -> None:
+        assert synchronize.enqueue(1).kwargs == {"customer_id": 1}
+        assert synchronize.enqueue(2, False).kwargs == {"customer_id": 2, "is_full": False}
+        first = reindex.enqueue()
+        assert first.kwargs == {"index": "orders", "region": "eu"}
+        assert first.id == reindex.enqueue("orders").id != reindex.enqueue("customers").id
 
     def test_limits_are_keyed_by_arguments(self) -> None:
         first = bill.enqueue(1)

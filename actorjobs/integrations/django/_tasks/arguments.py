@@ -10,7 +10,9 @@ from typing import Any
 
 from actorjobs._codec.redaction import is_secret_name
 from actorjobs._jobs.options.limits import Limit, field_names
+from actorjobs._jobs.options.spec import JobOptions
 from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.payloads import digest_defaults
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
@@ -50,7 +52,7 @@ def has_secret_parameter(function: Function) -> bool:
 def bind_arguments(
     function: Function, takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return a call's arguments by name, including scalar defaults.
+    """Return a call's arguments by name, without defaults.
 
     Equivalent calls, such as `f(1)` and `f(n=1)`, give the same result.
 
@@ -63,8 +65,29 @@ def bind_arguments(
         function_signature.replace(parameters=parameters).bind(*args, **kwargs)
     except TypeError as error:
         raise PayloadInvalid(f"Invalid arguments for {function.__name__}(): {error}") from None
-    defaults = {parameter.name: parameter.default for parameter in parameters if _is_plain(parameter.default)}
-    return {**defaults, **{parameter.name: value for parameter, value in zip(parameters, args, strict=False)}, **kwargs}
+    positional = {parameter.name: value for parameter, value in zip(parameters, args, strict=False)}
+    return {**positional, **kwargs}
+
+
+def find_stored_defaults(function: Function, options: JobOptions) -> dict[str, Any]:
+    """Return the defaults that `unique` and `plaintext_fields` read from the payload.
+
+    Other defaults are not stored, because an older worker may lack the parameter.
+    """
+    names = set(options.get("plaintext_fields", ()))
+    if unique := options.get("unique"):
+        names.update(unique.by or ())
+    return {name: default for name, default in _find_defaults(function).items() if name in names}
+
+
+def task_optional_fields(function: Function) -> dict[str, str]:
+    """Return the digest of each scalar default, by its path in the payload."""
+    return digest_defaults((f"kwargs.{name}", default) for name, default in _find_defaults(function).items())
+
+
+def _find_defaults(function: Function) -> dict[str, Any]:
+    parameters = signature(function).parameters.values()
+    return {parameter.name: parameter.default for parameter in parameters if _is_plain(parameter.default)}
 
 
 def _is_plain(value: object) -> bool:
@@ -82,9 +105,10 @@ def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
     if limit.by in (None, "tenant", ("tenant",)):
         return limit
     get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
+    defaults = _find_defaults(function)
 
     def by(payload: Mapping[str, Any]) -> object:
-        return get_key(bind_arguments(function, takes_context, payload["args"], payload["kwargs"]))
+        return get_key(defaults | bind_arguments(function, takes_context, payload["args"], payload["kwargs"]))
 
     adapted = copy(limit)
     set_fields(adapted, by=by)

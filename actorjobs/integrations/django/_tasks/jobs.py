@@ -49,7 +49,7 @@ from actorjobs.integrations.django._tasks.api import (
     task_finished,
     task_started,
 )
-from actorjobs.integrations.django._tasks.arguments import task_limit, task_uniqueness
+from actorjobs.integrations.django._tasks.arguments import task_limit, task_optional_fields, task_uniqueness
 from actorjobs.integrations.django._tasks.options import OPTIONS
 
 ANY_TASK = "django:task"
@@ -118,6 +118,8 @@ def _build_job(task: Task[..., Any]) -> Definition:
     definition = get_definition(
         job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform)
     )
+    # The unique key omits a value that equals its default, but `perform` does not have the task's parameters.
+    definition.payload.optional_fields = task_optional_fields(task.func)
     return replace(
         definition,
         script=f"{task.func.__module__}:{task.func.__qualname__}",

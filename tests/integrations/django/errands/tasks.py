@@ -76,5 +76,10 @@ def remind(context: TaskContext, customer_id: int, text: str = "") -> int:
 
 
 @task
+@job_options(unique=aj.Unique(by=["index"]), plaintext_fields=["region"])
+def reindex(index: str = "orders", region: str = "eu", is_full: bool = False) -> None: ...
+
+
+@task
 @job_options(limits=aj.Rate(1, per=86400, by="customer_id"), plaintext_fields=["customer_id"])
 def bill(customer_id: int) -> None: ...
