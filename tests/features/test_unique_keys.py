@@ -78,6 +78,24 @@ async def test_dispatch_does_not_join_an_overdue_run(sqlite_url: str, clock: aj.
             await runtime.runs.reschedule(old.id, clock.now())
 
 
+@pytest.mark.parametrize("rule", [ACTIVE, QUEUED], ids=["active", "queued"])
+async def test_dispatch_does_not_join_a_run_past_its_deadline(
+    sqlite_url: str, clock: aj.VirtualClock, rule: aj.Unique
+) -> None:
+    @aj.job("keys:reserve", unique=rule, deadline=10)
+    async def reserve(ctx: aj.DurableContext, key: int) -> None: ...
+
+    async with aj.Runtime(store=sqlite_url, jobs=[reserve], clock=clock).client() as runtime:
+        await reserve.dispatch(1)
+        retried = await reserve.dispatch(2)
+        assert (await reserve.dispatch(1)).existing
+        await clock.advance(11)
+        assert not (await reserve.dispatch(1)).existing
+        await retried.cancel()
+        await runtime.runs.retry(retried.id)  # This restarts the deadline.
+        assert (await reserve.dispatch(2)).id == retried.id
+
+
 async def test_deadline_frees_the_key(sqlite_url: str, clock: aj.VirtualClock) -> None:
     async def undo() -> None:
         raise ConnectionError

@@ -31,6 +31,7 @@ from actorjobs._store.durable.rewind import ReplayRefused, Succession, copy_jour
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.lifecycle.uniqueness import (
+    OVERDUE_COLUMNS,
     delay_until_commit,
     find_replaceable,
     is_unique_while_queued,
@@ -369,7 +370,7 @@ class Admission:
         duplicates = lock_duplicates(self._context, connection, replacing)
         replaceable = find_replaceable(connection, duplicates.values())
         duplicates |= fetch_holders(
-            self._context, connection, "unique_digest", _without(new, replacing), ["state", "expires_at"], latest=True
+            self._context, connection, "unique_digest", _without(new, replacing), OVERDUE_COLUMNS, latest=True
         )
         outcomes = _pop_own_runs(new, duplicates)
         unchanged = {index: row for index, row in duplicates.items() if row["id"] not in replaceable}

@@ -28,7 +28,7 @@ from actorjobs._store.lifecycle.supersession import Supersession, is_released_at
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
-    is_overdue,
+    is_past_expiry,
 )
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.bulk import update_all, update_runs
@@ -154,7 +154,7 @@ def reschedule(
     """
     pin(connection, rows, now)
     unique = [row for row in rows if row["uniqueness_config"] is not None and not row["cancel_requested_at"]]
-    displaced = [row for row in unique if row["unique_digest"] is None or is_overdue(row, now)]
+    displaced = [row for row in unique if row["unique_digest"] is None or is_past_expiry(row, now)]
     journaled = find_journaled(connection, [row["id"] for row in displaced])
     rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if row["id"] not in journaled])
     by_state: dict[RunState, list[Row]] = {}

@@ -21,7 +21,8 @@ from sqlalchemy.exc import IntegrityError
 from actorjobs._codec import decode, decode_error, encode_error
 from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._model.lifecycle import WAITING, advance
+from actorjobs._model.lifecycle import TERMINAL, WAITING, advance
+from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
 from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events
 from actorjobs._store.dependencies.graph import find_journaled
@@ -39,6 +40,7 @@ from actorjobs._store.schema.tables import (
     dependencies,
     runs,
 )
+from actorjobs._store.search.history import fetch_manual_retries
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
 from actorjobs._store.versions.keys import fetch_holders
@@ -60,6 +62,8 @@ PRESERVED_COLUMNS = (
 The attempt number also keeps counting, because it is the fencing token against an old
 attempt that may still be running.
 """
+OVERDUE_COLUMNS = ("state", "expires_at", "inserted_at")
+"""The columns that `release_overdue` reads."""
 _WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 
@@ -69,25 +73,43 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
 
 def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
     """Lock and return the runs that hold the unique keys of new runs, for `replace`."""
-    columns = ("state", "attempt", "seq", "payload", "traceparent", "inserted_at", "first_inserted_at", "expires_at")
+    columns = ("attempt", "seq", "payload", "traceparent", "first_inserted_at", *OVERDUE_COLUMNS)
     return fetch_holders(context, connection, "unique_digest", new, columns, lock=True, latest=True)
 
 
-def is_overdue(row: Row, now: datetime) -> bool:
+def is_past_expiry(row: Row, now: datetime) -> bool:
     """Return `True` if a waiting run can no longer start, although it has yet to be marked as expired."""
     return row["state"] in WAITING and row["expires_at"] is not None and row["expires_at"] <= now
 
 
 def release_overdue(context: StoreContext, connection: Connection, duplicates: Mapping[K, Row]) -> set[K]:
-    """Free the keys of the runs that are past their expiry time, and return the dispatches to repeat."""
-    if not any(row["expires_at"] for row in duplicates.values()):
+    """Free the keys of the runs that are past their expiry time or deadline, and return the dispatches to repeat."""
+    limited = [row for row in duplicates.values() if row["expires_at"] or _get_deadline(context, row)]
+    if not limited:
         return set()
     now = context.now(connection)
-    overdue = {index: row["id"] for index, row in duplicates.items() if is_overdue(row, now)}
-    locked = lock_rows(connection, select(*runs.c["id", "state", "expires_at"]), overdue.values())
-    run_ids = [row["id"] for row in locked if is_overdue(row, now)]
-    update_all(connection, run_ids, unique_digest=finished_digest(connection))
-    return set(overdue)
+    overdue = _find_overdue(context, connection, limited, now)
+    locked = lock_rows(connection, select(*runs.c["id", "job", *OVERDUE_COLUMNS]), overdue)
+    update_all(connection, _find_overdue(context, connection, locked, now), unique_digest=finished_digest(connection))
+    return {index for index, row in duplicates.items() if row["id"] in overdue}
+
+
+def _get_deadline(context: StoreContext, row: Row) -> float | None:
+    job = context.jobs.definitions.get(row["job"])
+    if job is None or row["state"] in TERMINAL:
+        return None
+    return job.deadline
+
+
+def _find_overdue(context: StoreContext, connection: Connection, rows: Sequence[Row], now: datetime) -> set[str]:
+    overdue = {row["id"] for row in rows if is_past_expiry(row, now)}
+    retries = fetch_manual_retries(connection, [row["id"] for row in rows if _get_deadline(context, row)])
+    for row in rows:
+        if deadline := _get_deadline(context, row):
+            start = find_deadline_start(retries[row["id"]], row["inserted_at"], deadline)
+            if (now - start).total_seconds() >= deadline:
+                overdue.add(row["id"])
+    return overdue
 
 
 def delay_until_commit(connection: Connection, duplicates: Mapping[K, Row]) -> set[K]:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+from sqlalchemy import Connection, select
+
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import HistoryEntry, Run, RunState
+from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.tables import attempts, events
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, sanitize_row
 
@@ -38,6 +42,15 @@ def build_history(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Ro
         ranked.append((1, _start_entry(run.claimed_at, run.attempt, {"worker": run.claimed_by})))
     ranked.sort(key=lambda item: (item[1].at, item[1].attempt, item[0]))
     return [entry for _, entry in ranked]
+
+
+def fetch_manual_retries(connection: Connection, run_ids: Collection[str]) -> Mapping[str, Sequence[HistoryEntry]]:
+    """Return the `reopened` entries of each run in time order, by run ID."""
+    query = select(events).where(events.c.event == "reopened").order_by(events.c.at)
+    entries: dict[str, list[HistoryEntry]] = defaultdict(list)
+    for row in fetch_among(connection, query, events.c.run_id, run_ids):
+        entries[row["run_id"]].append(_event_entry(sanitize_row(events, row)[0]))
+    return entries
 
 
 def find_dispatcher_name(event_rows: Sequence[Row]) -> str | None:
