@@ -87,6 +87,10 @@ class PayloadInvalid(ActorJobsError, ValueError):
     """A payload fails validation or cannot be stored as JSON without loss."""
 
 
+class UpcastRefused(PayloadInvalid):
+    """A chain link's payload may mix two versions. Not public."""
+
+
 class StreamFull(PayloadInvalid):
     """A run's stream has reached its size limit. The run or step is not retried."""
 

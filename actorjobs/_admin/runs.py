@@ -35,7 +35,6 @@ from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
     Attempt,
-    Envelope,
     HistoryEntry,
     Run,
     RunState,
@@ -505,7 +504,7 @@ class Runs:
         require_step("Replaying a run")
         original = await self._store.runs.envelope(run_id)
         changes: dict[str, Any] = {"replay_if": only_if, "replay_from": from_step}
-        if self._has_retired_queue(original):
+        if self._registry.is_retired(original.job, original.queue):
             changes["queue"] = self._registry.jobs[original.job].queue
         await self._check_step(run_id, from_step)
         if original.traceparent is not None:
@@ -617,19 +616,15 @@ class Runs:
         return await self._retry_planned(plan, reason)
 
     async def _retry_planned(self, plan: Plan, reason: str | None) -> BulkResult:
-        async def reopen(group: Sequence[Run]) -> Sequence[ItemResult]:
-            results: dict[str, ItemResult] = {
-                run.id: RunStateConflict(_describe_retired_queue(run)) for run in group if self._has_retired_queue(run)
-            }
-            run_ids = [run.id for run in group if run.id not in results]
-            reopened = await self._store.runs.reopen_many(run_ids, reason, principal_name())
-            for run_id, result in zip(run_ids, reopened, strict=True):
-                results[run_id] = result if isinstance(result, Exception) else result is not None
-                if isinstance(result, Run):
-                    self._events.run_changed("reopened", result, reason=reason, by=principal_name())
-            return [results[run.id] for run in group]
+        async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
+            results = await self._store.runs.reopen_many(
+                run_ids, reason, principal_name(), is_retired=self._registry.is_retired
+            )
+            for run in results:
+                if isinstance(run, Run):
+                    self._events.run_changed("reopened", run, reason=reason, by=principal_name())
+            return [result if isinstance(result, Exception) else result is not None for result in results]
 
-        apply = self._bulk.with_runs(plan, reopen)
         async with self._hold_batch(plan.where.batch):
             return await self._bulk.run("retry", replace(plan, apply_in_order=apply), apply, reason=reason)
 
@@ -704,18 +699,13 @@ class Runs:
             raise InvalidOption("A forced retry requires the step to restart from. Pass from_step, or --from-step.")
         await self._check_allowed("retry", run_id)
         await self._check_step(run_id, from_step)
-        run = await self._store.runs.get(run_id)
-        if run.state in REOPENABLE and self._has_retired_queue(run):
-            raise RunStateConflict(_describe_retired_queue(run))
-        run = await self._store.runs.reopen(run_id, reason, principal_name(), from_step, force=force)
+        run = await self._store.runs.reopen(
+            run_id, reason, principal_name(), from_step, force=force, is_retired=self._registry.is_retired
+        )
         self._events.run_changed("reopened", run, reason=reason, by=principal_name())
         suffix = f" from step {from_step!r} by force" if force else ""
         await self._audit.record_for_run(run, "retry", suffix, reason=reason)
         return run
-
-    def _has_retired_queue(self, run: Run | Envelope) -> bool:
-        """Return `True` if this code has the run's job, but no longer declares its queue."""
-        return run.job in self._registry.jobs and run.queue not in self._registry.queue_names
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
         """Raise `InvalidOption` unless the run's journal has an entry with this name."""
@@ -1154,10 +1144,3 @@ async def filter_page(
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
         if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
             return RunPage(runs=visible, cursor=cursor)
-
-
-def _describe_retired_queue(run: Run) -> str:
-    return (
-        f"Run {run.id} cannot be retried, because its queue {run.queue!r} is no longer declared. "
-        "Replay the run to send it to the job's current queue, or declare the queue again."
-    )

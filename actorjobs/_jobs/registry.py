@@ -54,23 +54,33 @@ class Registry:
         """
         if self._is_closed:
             raise RegistrationClosed("Jobs must be registered before the pools start. Pass them to Runtime(jobs=...).")
-        for job in jobs:
-            for definition in _collect_definitions(job):
-                self._add(definition if self.defaults is None else definition.with_defaults(self.defaults))
+        # Import the modules first, because they may register jobs too.
+        added = [definition for job in jobs for definition in _collect_definitions(job)]
+        definitions = dict(self.jobs)
+        for definition in map(self._configure, added):
+            name = definition.name
+            existing = definitions.get(name)
+            if existing is not None and existing.script != definition.script:
+                raise DuplicateJob(
+                    f"Two jobs are named {name!r}: {existing.script} and {definition.script}. Rename one of them."
+                )
+            definitions[name] = definition
+        self.subscribers = _map_subscribers(definitions)
+        self.jobs.update(definitions)
+        self.queue_names = dict.fromkeys([*(job.queue for job in self.jobs.values()), *self._declared])
         self.partitions = Partitions(self.jobs, self.queues)
 
-    def _add(self, definition: Definition) -> None:
+    def _configure(self, definition: Definition) -> Definition:
+        """Apply the runtime's defaults and the queue's isolation to a job."""
+        if self.defaults is not None:
+            definition = definition.with_defaults(self.defaults)
         if definition.queue in self._declared:
             definition = _apply_isolation(definition, self._declared[definition.queue])
-        name = definition.name
-        existing = self.jobs.get(name)
-        if existing is not None and existing.script != definition.script:
-            raise DuplicateJob(
-                f"Two jobs are named {name!r}: {existing.script} and {definition.script}. Rename one of them."
-            )
-        self.subscribers = _map_subscribers({**self.jobs, name: definition})
-        self.jobs[name] = definition
-        self.queue_names = dict.fromkeys([*(job.queue for job in self.jobs.values()), *self._declared])
+        return definition
+
+    def is_retired(self, job: str, queue: str) -> bool:
+        """Return `True` if this code has a run's job, but no longer declares the run's queue."""
+        return job in self.jobs and queue not in self.queue_names
 
     def find_recipient(self, queue: str, key: str) -> str | None:
         """Return the name of the job for a routing key or `type` that arrives on a queue."""

@@ -26,7 +26,6 @@ from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import AttemptLog, KeepLogs, LogSink, encode_lines
 from actorjobs._jobs.sessions import track_sessions
-from actorjobs._jobs.versions.links import UPCAST_REFUSED
 from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
@@ -45,10 +44,10 @@ from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
     LeaseLost,
-    PayloadInvalid,
     StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
+    UpcastRefused,
     WorkerIncompatible,
 )
 
@@ -110,7 +109,10 @@ class ContextBuilder:
 
     async def _check_upcast(self, claim: Claim, definition: Definition) -> None:
         if await self.services.store.jobs.has_merged_result(claim.run_id):
-            raise PayloadInvalid(UPCAST_REFUSED)
+            raise UpcastRefused(
+                "This chain link cannot be upcast, because the result that it took may come from a newer release. "
+                "Replay this run with a complete payload."
+            )
         if claim.job in self._jobs_with_changed_keys:
             return
         names = self.services.registry.partitions.key_fields(claim.job, claim.queue)

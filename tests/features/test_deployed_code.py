@@ -161,6 +161,7 @@ async def test_retired_queue_is_reported_and_avoided_by_replays(deploy: Deploy) 
         await new.runs.cancel(handle.id)
         with pytest.raises(aj.RunStateConflict, match="'old' is no longer declared"):
             await new.runs.retry(handle.id)
+        assert "runs retry" not in " ".join((await new.runs.explain(handle.id)).reasons)
         assert [run_id for run_id, _ in (await new.runs.retry_many(job="report")).failed] == [handle.id]
         assert (await (await new.runs.replay(handle.id)).run()).queue == "new"
         assert not (await new.check_pending()).incompatible

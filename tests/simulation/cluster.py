@@ -73,33 +73,25 @@ class Cluster(Fleet):
         """Return the runtime of a second service, which has none of the jobs."""
         return aj.Runtime(store=self.database.url, clock=self.clock)
 
-    async def _may_retire_queue(self, release: Release) -> bool:
-        """Return whether every process has moved to the new queue, and the old one has drained."""
-        if self.latest.queue == "default" or any(running is not self.latest for running in self.releases.values()):
-            return False
-        async with open_undeployed(self._new_client(release)) as client:
-            failed = await client.runs.list(state=FAILED, queue="default", search_seconds=60)
-            return not failed.runs and not (await client.check_pending()).incompatible
-
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""
         release = get_release(tuple(dict.fromkeys((*self.latest.changes, *changes))), self.latest.mixins)
-        if "retire_queue" in changes and not await self._may_retire_queue(release):
+        if "retire_queue" in changes and self.latest.queue == "default":
             return
-        if "remove_job" not in changes or await self._may_remove_names(release):
+        if {"retire_queue", "remove_job"}.isdisjoint(changes) or await self._has_drained(release):
             self._history.append(release)
             self._target = release
             self.service.ledger.version = release.version
 
-    async def _may_remove_names(self, release: Release) -> bool:
-        """Return whether nothing dispatches the names that a release removes, and its check passes."""
+    async def _has_drained(self, release: Release) -> bool:
+        """Return whether nothing uses the jobs and the queue that a release removes, and its check passes."""
         if any(running is not self.latest for running in self.releases.values()):
             return False
         async with open_undeployed(self._new_client(release)) as client:
-            failed = await client.runs.list(state=FAILED, search_seconds=60)
-            return (
-                all(run.job in client.job_names for run in failed) and not (await client.check_pending()).incompatible
-            )
+            for run in await client.runs.list(state=FAILED, search_seconds=60):
+                if run.job not in client.job_names or ("retire_queue" in release.changes and run.queue == "default"):
+                    return False
+            return not (await client.check_pending()).incompatible
 
     @property
     def latest(self) -> Release:

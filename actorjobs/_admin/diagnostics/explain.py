@@ -15,7 +15,6 @@ from typing import Final
 from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.services import Services
-from actorjobs._jobs.versions.links import UPCAST_REFUSED
 from actorjobs._model.journal import MessageRecord, MessageState, StepKind, StepRecord, StepState
 from actorjobs._model.lease import Verdict, verdict
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
@@ -30,7 +29,7 @@ from actorjobs._store.search.statistics import MINUTE, quantile
 from actorjobs._store.store import Store
 from actorjobs._support.text import plural
 from actorjobs._worker.recovery.lock_file import read_lock
-from actorjobs.errors import StepFailed, WorkerIncompatible
+from actorjobs.errors import StepFailed, UpcastRefused, WorkerIncompatible
 
 MAX_RUNS_AHEAD: Final = 1000
 """The maximum number of runs to count when finding a run's position in its queue."""
@@ -116,6 +115,7 @@ class RunSnapshot:
     unread: Sequence[str] = ()
     """The names of the messages that no wait has received."""
     recovery: Recovery = field(default_factory=Recovery)
+    has_retired_queue: bool = False
     ahead: int = 0
     """The number of due runs that are ahead of the run in its queue."""
     longest: Run | None = None
@@ -223,7 +223,12 @@ async def load_details(services: Services, run: Run, only: Callable[[Run], bool]
     )
     if run.state in REOPENABLE:
         recovery = await store.journal.recovery(run.id) if journal or run.parent else Recovery()
-        snapshot = replace(snapshot, recovery=recovery, order=await store.limits.order_status(run.id))
+        snapshot = replace(
+            snapshot,
+            recovery=recovery,
+            order=await store.limits.order_status(run.id),
+            has_retired_queue=services.registry.is_retired(run.job, run.queue),
+        )
     if run.state in WAITING:
         snapshot = await _load_dependencies(store, run, await _load_competitors(store, run, snapshot))
         is_unrestricted = only is None and not services.guard.is_enabled
@@ -342,6 +347,8 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
             "A retry or replay assumes that plain steps have undone nothing."
         )
     if run.replayed_as is None:
+        if snapshot.has_retired_queue:
+            yield f"Its queue {run.queue!r} is no longer declared. Declare it again before any retry."
         for name in snapshot.recovery.caught[-MAX_ENTRIES_SHOWN:]:
             yield (
                 f"Its handler caught the failure of {name!r}. "
@@ -353,12 +360,14 @@ def _iter_notes(run: Run, snapshot: RunSnapshot, *, brief: bool) -> Iterator[str
         yield "To continue the chain with another payload, call `runtime.runs.replay(run_id, payload=...)`."
     elif snapshot.recovery.advice:
         yield snapshot.recovery.advice
+    elif snapshot.has_retired_queue:
+        yield "`runs replay` dispatches it as a new run in the job's current queue."
     elif run.state in REOPENABLE and not brief:
         yield "`runs retry` gives it another attempt, and `runs replay` dispatches it as a new run."
 
 
 def _has_refused_input(run: Run) -> bool:
-    return run.available_at >= BLOCKED_UNTIL or any(error.message == UPCAST_REFUSED for error in run.errors[-1:])
+    return run.available_at >= BLOCKED_UNTIL or any(error.name == UpcastRefused.__name__ for error in run.errors[-1:])
 
 
 def _describe_order(run: Run, order: OrderStatus | None) -> Iterator[str]:

@@ -7,11 +7,6 @@ from typing import Any, cast
 
 import orjson
 
-UPCAST_REFUSED = (
-    "This chain link cannot be upcast, because the result that it took may come from a newer release. "
-    "Replay this run with a complete payload."
-)
-
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
     """Return a payload merged with the previous link's result. All are JSON text.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypeAlias
 
 from sqlalchemy import ColumnElement, Connection, bindparam, delete, func, select, union_all
 
@@ -83,6 +83,9 @@ from actorjobs._store.streams import rewind_stream
 from actorjobs._store.versions.keys import is_repeated
 from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
+
+IsRetired: TypeAlias = Callable[[str, str], bool]
+"""The type of `Registry.is_retired`, which takes a job and a queue."""
 
 COUNT_PAGE_SIZE = 1000
 _BY_IDS = runs.c.namespace == bindparam("namespace"), among(runs.c.id)
@@ -391,6 +394,7 @@ class RunStore(Repository):
         from_step: str | None = None,
         *,
         force: bool = False,
+        is_retired: IsRetired | None = None,
     ) -> Run:
         """Give a run another attempt, optionally restarting it from a step.
 
@@ -398,12 +402,14 @@ class RunStore(Repository):
             The updated run.
 
         Raises:
-            RunStateConflict: The run is not dead-lettered, canceled or expired, or its
-                journal forbids the retry.
+            RunStateConflict: The run is not dead-lettered, canceled or expired, its
+                queue is retired, or its journal forbids the retry.
             DuplicateRun: Another run holds its unique key.
         """
         row = self._context.fetch_run_row(connection, run_id, lock=True)
         advance(RunState(row["state"]), Transition.REOPEN)
+        if refused := _check_queues([row], is_retired):
+            raise refused[row["id"]]
         rejected = changes.reopen(self._context, connection, [row], self._context.now(connection), reason, by)
         if rejected:
             raise rejected[row["id"]]
@@ -417,7 +423,13 @@ class RunStore(Repository):
 
     @writes
     def reopen_many(
-        self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None
+        self,
+        connection: Connection,
+        run_ids: Sequence[str],
+        reason: str | None,
+        by: str | None,
+        *,
+        is_retired: IsRetired | None = None,
     ) -> Sequence[Run | DuplicateRun | RunStateConflict | None]:
         """Reopen runs in one transaction.
 
@@ -430,6 +442,7 @@ class RunStore(Repository):
         """
         rows = [row for row in self._lock_rows(connection, run_ids) if RunState(row["state"]) in REOPENABLE]
         refused = check_retries(self._context, connection, [row["id"] for row in rows])
+        refused |= _check_queues(rows, is_retired)
         rows = [row for row in rows if row["id"] not in refused]
         rejected = changes.reopen(self._context, connection, rows, self._context.now(connection), reason, by)
         members = [
@@ -602,6 +615,18 @@ class RunStore(Repository):
         """
         scan = Scan(self._context, RunFilter(), oldest_first=False)
         return await scan.find_by_suffix(suffix, limit=limit, seconds=seconds)
+
+
+def _check_queues(rows: Sequence[Row], is_retired: IsRetired | None) -> dict[str, RunStateConflict]:
+    """Return an error, by run ID, for each run that no worker would claim after a retry."""
+    return {
+        row["id"]: RunStateConflict(
+            f"Run {row['id']} cannot be retried, because its queue {row['queue']!r} is no longer declared. "
+            "Replay the run to send it to the job's current queue, or declare the queue again."
+        )
+        for row in rows
+        if is_retired is not None and is_retired(row["job"], row["queue"])
+    }
 
 
 def _may_be_deleted(row: Row) -> bool:
