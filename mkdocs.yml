@@ -167,6 +167,7 @@ nav:
       - docs/reference/wire-format.md
       - docs/reference/run-states.md
       - docs/reference/durable-rules.md
+      - docs/reference/differences.md
       - docs/reference/defaults.md
       - CHANGELOG.md
   - Explanation:
