@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -19,6 +19,10 @@ from actorjobs._support.text import escape_unprintable
 
 __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 
+_UNCONFIGURED = logging.WARNING - 1
+"""A level that acts like WARNING, but shows that the application has not chosen one."""
+_URL_LOGGERS = ("httpx", "httpx2")
+"""The loggers whose INFO records contain full URLs, including any tokens."""
 FORMATS: Final = ("text", "json")
 
 
@@ -136,6 +140,34 @@ def configure_logs(level: int, log_format: str) -> None:
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=sys.stderr.isatty()))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
     logging.getLogger("actorjobs").setLevel(level)
+
+
+@contextmanager
+def default_root_level(level: int) -> Generator[None]:
+    """Apply `level` to all loggers, unless the application configures the root logger in the block.
+
+    The level is at least INFO, because the debug records of libraries contain secrets.
+    """
+    root = logging.root
+    handlers = list(root.handlers)
+    basic_config = logging.basicConfig
+
+    def basic_config_with_level(**options: Any) -> None:
+        basic_config(**options)  # This does nothing without `force`, because the command has added a handler.
+        if options.get("level") is not None:
+            root.setLevel(options["level"])
+
+    root.setLevel(_UNCONFIGURED)
+    logging.basicConfig = basic_config_with_level
+    try:
+        yield
+    finally:
+        logging.basicConfig = basic_config
+        if root.level == _UNCONFIGURED:
+            root.setLevel(max(level, logging.INFO) if root.handlers == handlers else logging.WARNING)
+    for logger in map(logging.getLogger, _URL_LOGGERS):
+        if logger.level == logging.NOTSET:
+            logger.setLevel(max(root.level, logging.WARNING))
 
 
 def find_handlers(name: str) -> Iterator[logging.Handler]:

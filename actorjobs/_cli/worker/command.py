@@ -15,7 +15,7 @@ from actorjobs._engine.events import attempt_logger
 from actorjobs._imports import WORKER_MODULES, preload
 from actorjobs._support import platform
 from actorjobs.errors import InvalidOption
-from actorjobs.telemetry.logs import FORMATS, configure_logs
+from actorjobs.telemetry.logs import FORMATS, configure_logs, default_root_level
 
 MAX_PORT = 65535
 
@@ -63,7 +63,7 @@ def worker(
     """Start a worker that performs runs until SIGTERM or SIGINT."""
     if log_attempts is None and (reload or sys.stderr.isatty()) and log_level.lower() == "info":
         log_attempts = True
-    _configure_logs(log_level, log_format)
+    level = _configure_logs(log_level, log_format)
     if time_limit is not None and not burst:
         raise InvalidOption("--time-limit applies only to a burst worker. Add --burst.")
     supervisor_options = {
@@ -102,7 +102,8 @@ def worker(
         raise typer.Exit(_run_reloading(build_command(0)))
     platform.receive_sigterm(take_parent_pipe)  # The reloader must be able to stop an import that hangs.
     preload(*WORKER_MODULES, "_isolation.parent.runner")
-    runtime = load_app(app_name)
+    with default_root_level(level):
+        runtime = load_app(app_name)
     if log_attempts is not None:  # The application's `dictConfig` would reset an earlier level.
         attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 
@@ -132,10 +133,11 @@ def _run_reloading(command: list[str]) -> int:
     return run_reloading(command)
 
 
-def _configure_logs(level: str, log_format: str) -> None:
+def _configure_logs(level: str, log_format: str) -> int:
     level_number = logging.getLevelNamesMapping().get(level.upper())
     if level_number is None:
         raise typer.BadParameter(f"Expected debug, info, warning or error, got {level!r}.", param_hint="--log-level")
     if log_format not in FORMATS:
         raise typer.BadParameter(f"Expected {' or '.join(FORMATS)}, got {log_format!r}.", param_hint="--log-format")
     configure_logs(level_number, log_format)
+    return level_number

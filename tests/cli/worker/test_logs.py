@@ -69,3 +69,39 @@ def test_attempts_are_logged_on_a_terminal(shell: Shell, cli: Cli, option: str, 
     os.close(reader)
     assert b"Processed 1 run" in output
     assert (run["id"].encode() in output) is is_logged
+
+
+LOGGING_APP = """
+import logging, logging.config
+import actorjobs as aj
+
+@aj.job("log", isolation="process")
+def log() -> None:
+    logging.getLogger("shop").info("Charging")
+    logging.getLogger("httpx").info("GET /?token=")
+
+runtime = aj.Runtime(jobs=[log])
+"""
+ROOT_HANDLER = {"version": 1, "handlers": {"own": {"class": "logging.StreamHandler"}}, "root": {"handlers": ["own"]}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("level", "configuration", "is_logged"),
+    [
+        ("info", "", True),
+        ("warning", "", False),
+        ("info", "logging.basicConfig(level='WARNING')", False),
+        ("info", f"logging.config.dictConfig({ROOT_HANDLER})", False),
+    ],
+    ids=["default", "option", "own level", "own handler"],
+)
+def test_info_records_of_handlers(shell: Shell, cli: Cli, level: str, configuration: str, is_logged: bool) -> None:
+    app = shell.directory / "shop.py"
+    app.write_text(LOGGING_APP)
+    run = cli.json("dispatch", "log", "{}")
+    app.write_text(LOGGING_APP + configuration)
+    output = shell("worker", "--burst", f"--log-level={level}").stderr
+    assert cli.json("runs", "show", run["id"])["run"]["state"] == "succeeded"
+    assert output.count("Charging") == is_logged
+    assert "token" not in output
