@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import lru_cache
 from random import Random
 from typing import Any, Literal, Self
 
@@ -777,9 +779,15 @@ def new_traceparent(trace_id: str | None = None) -> str:
     return f"00-{trace_id}-{PLACEHOLDER_SPAN_ID}-01"
 
 
-_random = Random()  # Seeded by the OS once. Reading OS randomness for each ID would be ten times slower.
-platform.register_at_fork(after_in_child=_random.seed)
-_random_bits = _random.getrandbits
+@lru_cache(maxsize=1)
+def _get_generator(pid: int) -> Random:
+    """Return a generator per process ID, because uWSGI forks without calling Python's fork hooks."""
+    return Random()  # Seeded by the OS once. Reading OS randomness for each ID would be ten times slower.
+
+
+def _random_bits(count: int) -> int:
+    return _get_generator(os.getpid()).getrandbits(count)
+
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 

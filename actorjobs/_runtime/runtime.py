@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
 from anyio import CancelScope
-from anyio.from_thread import start_blocking_portal
 from typing_extensions import Unpack
 
 from actorjobs._brokers.notifier import BrokerHandle
@@ -52,7 +51,7 @@ from actorjobs._store.store import StoreHandle
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.framework_hooks import runtime_openers
-from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
+from actorjobs._support.greenlets import enter_on_background_loop
 from actorjobs._support.text import plural
 from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._support.validation import Tenant
@@ -379,7 +378,8 @@ class Runtime(DispatchMixin, Dispatcher):
         """Open the runtime as a client from synchronous code.
 
         The runtime's event loop runs in a background thread. Inside the block, use
-        `job.dispatch_sync(...)` and `runtime.run_sync(...)`.
+        `job.dispatch_sync(...)` and `runtime.run_sync(...)`. A client that is left open
+        closes when the process exits.
 
         Yields:
             This runtime.
@@ -395,12 +395,8 @@ class Runtime(DispatchMixin, Dispatcher):
                 send_welcome.dispatch_sync(user_id=42)
             ```
         """
-        if is_gevent_patched():
-            with enter_on_native_loop(self.client()):
-                yield self
-        else:
-            with start_blocking_portal("asyncio") as portal, portal.wrap_async_context_manager(self.client()):
-                yield self
+        with enter_on_background_loop(self.client()):
+            yield self
 
     @asynccontextmanager
     async def when_reachable(self, *, embed: bool = False) -> AsyncGenerator[Self]:
@@ -823,7 +819,23 @@ class Runtime(DispatchMixin, Dispatcher):
         return self._session
 
     @property
+    def _blocking_client(self) -> Client:
+        """Like `_client`, for a call that runs in the caller's thread."""
+        return self._require_session()
+
+    @property
     def _session(self) -> RuntimeSession:
+        session = self._require_session()
+        with suppress(RuntimeError):
+            if asyncio.get_running_loop() is not session.loop:
+                raise InvalidOption(
+                    "This runtime was opened on a different event loop. "
+                    "Call dispatch_sync or run_sync instead, which block the calling thread."
+                )
+        return session
+
+    def _require_session(self) -> RuntimeSession:
+        """Return the session for a blocking call, whose thread may have a loop of its own, as with Playwright."""
         error = self._opener.error
         if error is not None:
             raise StoreUnavailable(f"The runtime is not open yet, so the operation was not attempted: {error}")
@@ -834,12 +846,6 @@ class Runtime(DispatchMixin, Dispatcher):
         session = self._opened or self._closing
         if session is None:
             raise NoRuntime(f"This runtime is not open. {how_to_open()}")
-        with suppress(RuntimeError):
-            if asyncio.get_running_loop() is not session.loop:
-                raise InvalidOption(
-                    "This runtime was opened on a different event loop. "
-                    "Call dispatch_sync or run_sync from a thread that has no running event loop."
-                )
         return session
 
     def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
@@ -847,13 +853,13 @@ class Runtime(DispatchMixin, Dispatcher):
         envelope = with_step_key(envelope)
         if tx is None:
             return self.run_sync(lambda: self._accept(envelope))
-        return self._client.pipeline.accept_in([envelope], tx)[0]
+        return self._blocking_client.pipeline.accept_in([envelope], tx)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
         if tx is None:
             return self.run_sync(lambda: self._accept_many(envelopes))
-        return self._client.pipeline.accept_in(envelopes, tx)
+        return self._blocking_client.pipeline.accept_in(envelopes, tx)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, from a thread other than the event loop's."""
@@ -873,7 +879,7 @@ class Runtime(DispatchMixin, Dispatcher):
             run = runtime.run_sync(lambda: runtime.runs.get(run_id))
             ```
         """
-        return run_on_loop(self._session.loop, make)
+        return run_on_loop(self._require_session().loop, make)
 
     async def perform_envelope(self, envelope: Envelope) -> Any:
         """Perform an envelope immediately in this process, bypassing the store.

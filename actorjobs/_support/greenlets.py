@@ -1,4 +1,4 @@
-"""Run an event loop in a process that gevent has monkey-patched.
+"""Run an event loop in another thread, even in a process that gevent has monkey-patched.
 
 In such a process a `threading.Thread` is a greenlet, but asyncio tracks the running
 loop per native thread. A loop started in a greenlet would appear to be running in every
@@ -8,11 +8,15 @@ request handler.
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, closing, contextmanager
 from contextvars import copy_context
+from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -61,8 +65,12 @@ def start_native_loop(make: Callable[[], Awaitable[T]]) -> Future[T]:
 
 
 @contextmanager
-def enter_on_native_loop(manager: AbstractAsyncContextManager[object]) -> Generator[None]:
-    """Keep an async context manager open on an event loop in a native thread."""
+def enter_on_background_loop(manager: AbstractAsyncContextManager[object]) -> Generator[None]:
+    """Keep an async context manager open on an event loop in a native thread.
+
+    If the block never ends, the manager exits with the process. A fork leaves it alone.
+    """
+    pid = os.getpid()
     entered = Future[None]()
     stop = Future[None]()
 
@@ -71,17 +79,28 @@ def enter_on_native_loop(manager: AbstractAsyncContextManager[object]) -> Genera
             entered.set_result(None)
             await asyncio.wrap_future(stop)
 
-    exited = start_native_loop(hold_open)
+    def close() -> None:
+        if os.getpid() == pid and not stop.done():
+            stop.set_result(None)
+            wait_for_result(exited)
+
+    if is_gevent_patched():
+        exited = start_native_loop(hold_open)
+    else:
+        exited = Future[None]()
+        run = partial(copy_context().run, resolve_future, exited, lambda: asyncio.run(hold_open()))
+        threading.Thread(target=run, name="actorjobs-client", daemon=True).start()
     # Wake the caller if entering fails.
     exited.add_done_callback(lambda _: None if entered.done() else entered.set_result(None))
     try:
         wait_for_result(entered)
         if exited.done():
             exited.result()
+        atexit.register(close)  # The garbage collector would end the block only after the thread has stopped.
         yield
     finally:
-        stop.set_result(None)
-        wait_for_result(exited)
+        atexit.unregister(close)
+        close()
 
 
 class _GreenletExecutor(ThreadPoolExecutor):

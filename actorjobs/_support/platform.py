@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from contextlib import ExitStack, suppress
-from functools import partial
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO, Final, Literal, NoReturn, TypeVar
@@ -356,6 +356,33 @@ def on_stop_signal(callback: Callable[[], object]) -> None:
                 signal.signal(number, handle)
 
 
+@cache
+def reset_sigterm_in_forks(when: Callable[[], bool] | None = None) -> None:
+    """Let SIGTERM end a fork, and keep the fork's signals from reaching this process's loop.
+
+    A fork inherits the signal handlers and the loop's wakeup socket, but `multiprocessing`
+    relies on SIGTERM to stop its processes. `when` selects the forks, by default all.
+    """
+    if sys.platform != "win32":
+        forking_threads: set[int] = set()
+
+        def block() -> None:  # The signal can arrive before the fork has run its hooks.
+            is_selected = when is None or when()
+            if is_selected and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
+                forking_threads.add(threading.get_ident())
+
+        def unblock(*, is_child: bool = False) -> None:
+            if threading.get_ident() not in forking_threads:
+                return
+            forking_threads.remove(threading.get_ident())
+            if is_child:
+                signal.set_wakeup_fd(-1)
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+        register_at_fork(before=block, after_in_parent=unblock, after_in_child=partial(unblock, is_child=True))
+
+
 def _ignore_ctrl_break() -> None:
     """Leave Ctrl+Break to the parent. Unlike Ctrl+C, it reaches every process group."""
     if sys.platform == "win32":
@@ -567,7 +594,8 @@ def lower_limit(name: Literal["memory", "files"], value: int) -> None:
     if sys.platform != "win32":
         import resource
 
-        kind = resource.RLIMIT_AS if name == "memory" else resource.RLIMIT_NOFILE
+        # RLIMIT_AS would also count the address space that allocators and mapped files only reserve.
+        kind = resource.RLIMIT_DATA if name == "memory" else resource.RLIMIT_NOFILE
         hard = resource.getrlimit(kind)[1]
         value = value if hard == resource.RLIM_INFINITY else min(value, hard)
         resource.setrlimit(kind, (value, value))

@@ -20,7 +20,9 @@ from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
+from actorjobs._jobs.context import running_context
 from actorjobs._model.run import CancelReason
+from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs._worker.deferred import DeferredSettlements
@@ -54,6 +56,8 @@ class Worker:
     async def start(self) -> None:
         """Start the components. If one fails, stop those that have started."""
         _warn_if_threads_inherit_context()
+        # The forks of an application that embeds the worker keep their signal handlers.
+        platform.reset_sigterm_in_forks(None if self.owns_process else _is_in_handler)
         services = self.services
         queues = [pool.queue for pool in self.pools]
         await services.store.queues.declare(queues)
@@ -128,3 +132,7 @@ def _warn_if_threads_inherit_context() -> None:
             "it, and an overlapping run that uses the thread can see the wrong tenant. Use asyncio.to_thread() "
             "instead of run_in_executor(), or start Python with -X thread_inherit_context=0."
         )
+
+
+def _is_in_handler() -> bool:
+    return running_context() is not None

@@ -8,7 +8,6 @@ Requires `actorjobs[flask]`.
 
 from __future__ import annotations
 
-import atexit
 import inspect
 import logging
 import os
@@ -126,7 +125,6 @@ class ActorJobs:
         if client := self._clients.get(os.getpid()):
             lock, stack = client
             with lock:
-                atexit.unregister(self.close)
                 stack.close()
 
     def _open(self) -> None:
@@ -138,7 +136,6 @@ class ActorJobs:
             if not self.runtime.is_open:
                 # The client outlives this request, so it must not inherit its tenant or trace.
                 Context().run(stack.enter_context, self.runtime.client_sync())
-                atexit.register(self.close)
 
     def _new_context(self) -> AbstractContextManager[object]:
         if self._app is not None:

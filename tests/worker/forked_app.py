@@ -125,7 +125,7 @@ def spawned(action: str) -> dict[str, Any]:
 
 @aj.job("fork:limited", isolation=aj.Process(memory=256 * 1024**2, cpu=1), retry=ONCE)
 def limited(action: str) -> dict[str, Any]:
-    return {"cpu": resource.getrlimit(resource.RLIMIT_CPU)[0], "memory": resource.getrlimit(resource.RLIMIT_AS)[0]}
+    return {"cpu": resource.getrlimit(resource.RLIMIT_CPU)[0], "memory": resource.getrlimit(resource.RLIMIT_DATA)[0]}
 
 
 runtime = aj.Runtime(jobs=[reused, fresh, spawned, limited], queues={"default": 4})

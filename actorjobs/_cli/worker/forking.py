@@ -18,7 +18,7 @@ from typing import Final
 
 from anyio import CapacityLimiter
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, OVER_MEMORY, run_on_uvloop
+from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, FORCE_STOP, OVER_MEMORY, run_on_uvloop
 from actorjobs._compat.processes import clear_exit_handlers
 from actorjobs._isolation.forking import reseed_numpy
 from actorjobs._runtime.broker import open_notifier
@@ -62,6 +62,9 @@ class ChildPipe:
 
     def report_over_memory(self) -> None:
         os.write(self.writer, OVER_MEMORY)
+
+    def force_stop(self) -> None:
+        os.write(self.writer, FORCE_STOP)
 
 
 class Parent:

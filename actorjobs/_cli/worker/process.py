@@ -62,6 +62,8 @@ IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
 OVER_MEMORY = b"m"
 """The supervisor's notice that it is restarting the process for its memory use."""
+FORCE_STOP = b"f"
+"""The parent's notice that it has received a second signal."""
 COMMAND = (sys.executable, "-m", "actorjobs")
 CHILD_VARIABLE = "ACTORJOBS_PARENT_PIPE"
 
@@ -231,6 +233,7 @@ class _WorkerProcess:
         self._options = options
         self._telemetry = telemetry
         self._signals = 0
+        self._is_forced = False
         self._is_started = False
         self._is_draining = False
         self._notifier = notifier
@@ -279,7 +282,7 @@ class _WorkerProcess:
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
-        platform.on_stop_signal(self._on_signal)
+        platform.on_stop_signal(lambda: self._on_signal(has_parent=parent_pipe is not None))
         if parent_pipe is not None:
             threading.Thread(
                 target=self._watch_parent, args=(loop, parent_pipe), daemon=True, name="parent-watch"
@@ -291,6 +294,8 @@ class _WorkerProcess:
         while data := os.read(pipe, 1024):
             if OVER_MEMORY in data and self._lease is not None:
                 self._lease.drain(is_over_memory=True)
+            if FORCE_STOP in data:
+                loop.call_soon_threadsafe(self._force_stop)
         loop.call_soon_threadsafe(self._stop.set)
 
     def _on_time_limit(self) -> None:
@@ -298,12 +303,17 @@ class _WorkerProcess:
             logger.info("Time limit reached; shutting down: grace period is %g s", self._grace)
             self._stop.set()
 
-    def _on_signal(self) -> None:
+    def _on_signal(self, *, has_parent: bool) -> None:
         self._signals += 1
         self._stop.set()
         if self._signals == 1:
             logger.info("Shutting down: grace period is %g s; signal again to exit immediately", self._grace)
-            return
+        elif not has_parent:  # The same signal may come from both the parent and a process manager.
+            self._force_stop()
+
+    def _force_stop(self) -> None:
+        self._is_forced = True
+        self._stop.set()
         self._runtime.force_stop()
         # Releasing runs takes milliseconds. If it hangs, they are rescued when the lease expires.
         timer = threading.Timer(FORCE_STOP_TIMEOUT, _exit_now, (EXIT_FORCED,))
@@ -387,4 +397,4 @@ class _WorkerProcess:
         except PoolsFailing as error:
             logger.error("%s", error)
             return EXIT_FAILURE
-        return EXIT_FORCED if self._signals > 1 else 0
+        return EXIT_FORCED if self._is_forced else 0

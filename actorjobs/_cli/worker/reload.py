@@ -17,7 +17,7 @@ from pathlib import Path
 # The annotation of awatch's unused stop_event parameter refers to a library that is not installed.
 from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, exit_status
+from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, FORCE_STOP, exit_status
 from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
@@ -109,20 +109,16 @@ class _Reloader:
 
     def _on_signal(self) -> None:
         """Stop the child gracefully, or force it to exit on a second signal."""
-        if self._is_stopping:
-            self._send_sigterm()
-        else:
+        if not self._is_stopping:
             self._is_stopping = True
             self._stop_child()
+        elif self._child is not None and self._child.stdin is not None:
+            self._child.stdin.write(FORCE_STOP)
 
     def _stop_child(self) -> None:
-        """Send the child at most one SIGTERM, because a second would cancel its runs."""
+        """Send the child at most one SIGTERM, because on Windows a second would cancel its runs."""
         self._stop_requested.set()
-        if not self._is_child_stopping:
-            self._send_sigterm()
-
-    def _send_sigterm(self) -> None:
-        if self._child is not None and self._child.returncode is None:
+        if not self._is_child_stopping and self._child is not None and self._child.returncode is None:
             self._is_child_stopping = True
             platform.send_sigterm(self._child)
 

@@ -98,11 +98,11 @@ class _Slot:
         """Whether the process has had time to start and is not being stopped."""
         return self.pid is not None and not self.signals and time.monotonic() - self.started_at > STARTUP_SECONDS
 
-    def stop(self, signals: int) -> None:
-        """Send SIGTERM until the process has received `signals` signals in total."""
-        while self.pid is not None and self.signals < signals:
+    def stop(self) -> None:
+        """Send SIGTERM, unless the process has already received it."""
+        if self.pid is not None and not self.signals:
             os.kill(self.pid, signal.SIGTERM)
-            self.signals += 1
+            self.signals = 1
 
 
 class _Supervisor:
@@ -156,7 +156,10 @@ class _Supervisor:
             return
         if self._stop_requests and not slot.signals:
             self._notifier.stopping("Stopping worker processes")
-        slot.stop(self._stop_requests)
+            slot.stop()
+        if self._stop_requests > slot.signals:
+            self._parent.pipes[slot.index].force_stop()
+            slot.signals = self._stop_requests
         pid, status = os.waitpid(slot.pid, os.WNOHANG)
         if pid:
             self._on_exit(slot, exit_status(os.waitstatus_to_exitcode(status)))
@@ -207,5 +210,5 @@ class _Supervisor:
                 message = "Worker process %d is using %d MB; restarting it after its runs finish"
                 logger.warning(message, slot.index + 1, megabytes)
                 self._parent.pipes[slot.index].report_over_memory()
-                slot.stop(1)
+                slot.stop()
                 return

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import signal
 import sys
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
@@ -80,6 +81,10 @@ def main(fd: int, parent: int) -> None:
 
 def run(fd: int) -> None:
     """Serve the worker over the socket `fd` until shutdown."""
+    # A process manager may signal every process, but the worker decides when a run stops.
+    # Unlike SIG_IGN, a signal handler is not inherited by the programs that a run starts.
+    signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    platform.reset_sigterm_in_forks()
     _raise_oom_score()
     child_guard.enter_child()
     pipe = Pipe(fd)

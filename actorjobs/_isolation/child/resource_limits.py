@@ -46,7 +46,7 @@ class ResourceLimits:
 
     def measure_baseline(self) -> None:
         """Record the current usage, which `is_near_limit` does not count as leaked."""
-        self._baseline_memory = _read_address_space()
+        self._baseline_memory = _read_data_size()
         self._baseline_files = _count_open_files()
 
     def apply_cpu(self) -> None:
@@ -56,7 +56,7 @@ class ResourceLimits:
 
     def is_near_limit(self) -> bool:
         """Return whether earlier runs leaked over half of the spare memory or files."""
-        return (self._memory is not None and 2 * _read_address_space() > self._baseline_memory + self._memory) or (
+        return (self._memory is not None and 2 * _read_data_size() > self._baseline_memory + self._memory) or (
             self._files is not None and 2 * _count_open_files() > self._baseline_files + self._files
         )
 
@@ -74,8 +74,8 @@ def resident_memory(pid: int) -> int:
     return _read_pages(str(pid), 1) * mmap.PAGESIZE
 
 
-def _read_address_space() -> int:
-    return _read_pages("self", 0) * mmap.PAGESIZE
+def _read_data_size() -> int:
+    return _read_pages("self", 5) * mmap.PAGESIZE
 
 
 def _read_pages(process: str, field: int) -> int:

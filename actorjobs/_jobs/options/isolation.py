@@ -34,7 +34,7 @@ class Process:
     Windows, starting a worker for a job or queue with a limit raises `InvalidOption`.
 
     Attributes:
-        memory: The address space limit in bytes, or `None`.
+        memory: The limit on private, writable memory in bytes, or `None`.
         cpu: The CPU time limit per attempt in seconds, or `None`.
         files: The maximum number of open files, or `None`.
         recycle_after: The number of runs after which the process is replaced, or
@@ -66,7 +66,7 @@ class Process:
         """Create the settings. Each limit is disabled by default.
 
         Args:
-            memory: The address space limit in bytes, at least 256 MiB.
+            memory: The limit on private, writable memory in bytes, at least 256 MiB.
             cpu: The CPU time limit per attempt, in seconds or as a `timedelta`.
             files: The maximum number of open files, at least 32.
             recycle_after: The number of runs after which to replace the process.

@@ -1,0 +1,91 @@
+"""Forks in handlers, and process managers that signal every process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.cli.conftest import Cli, Shell, wait_until_stopping
+from tests.cli.test_cli import wait_for
+from tests.support.processes import children_of
+
+pytestmark = pytest.mark.slow
+
+APP = """
+import asyncio, multiprocessing, os, pathlib, signal, sys, time
+import actorjobs as aj
+
+if os.environ.get("LOOP") == "asyncio":
+    sys.modules["uvloop"] = None
+
+def terminate_fork() -> int:
+    process = multiprocessing.get_context("fork").Process(target=time.sleep, args=[20])
+    process.start()
+    process.terminate()  # This is how `with Pool():` ends.
+    process.join()
+    return process.exitcode
+
+@aj.job("plain")
+def plain() -> int:
+    return terminate_fork()
+
+@aj.job("isolated", isolation="process")
+def isolated() -> int:
+    return terminate_fork()
+
+@aj.job("hold", isolation="process", retry=aj.Retry(1))
+def hold() -> None:
+    pathlib.Path("started").touch()
+    while not os.path.exists("release"):
+        time.sleep(0.01)
+
+runtime = aj.Runtime(jobs=[plain, isolated, hold], grace=60)
+
+async def main():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print, "Shutting down")
+    async with runtime:
+        print(await (await plain.dispatch()).result())
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+@pytest.fixture(autouse=True)
+def app(shell: Shell) -> None:
+    (shell.directory / "shop.py").write_text(APP)
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_sigterm_ends_a_fork_but_not_its_worker(shell: Shell, cli: Cli, loop: str) -> None:
+    runs = [cli.json("dispatch", job, "{}") for job in ("plain", "isolated")]
+    assert "Shutting down" not in shell("worker", "--burst", LOOP=loop).stderr
+    assert [cli.json("runs", "show", run["id"])["run"]["result"] for run in runs] == [-signal.SIGTERM] * 2
+
+
+def test_sigterm_ends_a_fork_of_an_embedded_worker(shell: Shell) -> None:
+    output = subprocess.check_output([sys.executable, "shop.py"], cwd=shell.directory, env=shell.environment, text=True)
+    assert output == f"{-signal.SIGTERM}\n"
+
+
+def terminate_descendants(pid: int) -> None:
+    for child in children_of(pid):
+        terminate_descendants(child)
+        os.kill(child, signal.SIGTERM)
+
+
+@pytest.mark.parametrize("options", [[], ["--max-memory=10000"]], ids=["single", "supervised"])
+def test_sigterm_to_every_process_is_graceful(shell: Shell, cli: Cli, options: list[str]) -> None:
+    run = cli.json("dispatch", "hold", "{}")
+    worker = shell.start("worker", *options)
+    wait_for((shell.directory / "started").exists)
+    worker.terminate()
+    wait_until_stopping(worker)
+    terminate_descendants(worker.pid)
+    (shell.directory / "release").touch()
+    assert worker.wait(60) == 0
+    assert cli.json("runs", "show", run["id"])["run"]["state"] == "succeeded"
