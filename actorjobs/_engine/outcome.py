@@ -13,7 +13,7 @@ from typing import TypeAlias
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
+from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, sole_error
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import (
@@ -122,6 +122,9 @@ def classify_with_traceback(error: BaseException, reason: CancelReason | None, b
             return AttemptResult(outcome=Outcome.CANCELED, error=truncate_error(error))
         case Fail() | PayloadInvalid() | ContinueAsNew():
             return failed(error)
+        case UncountedFailure() if reason is not CancelReason.CANCELED:
+            cause = truncate_error(error.__cause__ or error)
+            return AttemptResult(outcome=Outcome.FAILED, delay=error.delay, counts=False, error=cause)
         case Snooze() if reason is not CancelReason.CANCELED:
             return AttemptResult(outcome=Outcome.SNOOZED, delay=error.delay)
         case _ if reason is not None:

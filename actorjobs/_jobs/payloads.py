@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from functools import cache, cached_property
 from inspect import Parameter
 from typing import Annotated, Any, NotRequired, Required, cast, get_args, get_origin
@@ -38,6 +39,13 @@ class Traced:
             email: str
         ```
     """
+
+
+class Extras(Enum):
+    """Markers for the parameters that collect the undeclared arguments of a dispatch."""
+
+    LISTED = "*args"
+    NAMED = "**kwargs"
 
 
 @cache
@@ -224,7 +232,14 @@ class ParametersPayload:
         self._signature = inspect.Signature(parameters)
         self.codec = TypeCodec(_build_typed_dict(parameters), what=what, limit=limit)
         self._defaults = {param.name: param.default for param in parameters if param.default is not Parameter.empty}
-        self._check_defaults(parameters)
+        self._validated_defaults: dict[str, Any] = {}
+        self._validate_defaults(parameters)
+        self._extras = {
+            marker: name
+            for name, markers in self.field_metadata.items()
+            for marker in markers
+            if isinstance(marker, Extras)
+        }
 
     @cached_property
     def partial(self) -> PartialPayloads:
@@ -296,14 +311,32 @@ class ParametersPayload:
         Raises:
             PayloadInvalid: The arguments do not match the parameters.
         """
+        if self._extras:
+            args, kwargs = self._collect_extras(args, kwargs)
         try:
             arguments = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise self._binding_error(error, kwargs) from None
+        return self.encode_fields(arguments)
+
+    def encode_fields(self, arguments: Mapping[str, Any]) -> tuple[Any, str]:
+        """Like `bind`, for arguments that are already keyed by parameter name."""
         values = self.codec.conform({**self._defaults, **arguments})
         text = self.codec.encode_plain(values)
         # Decoding copies the values, so that the caller's later changes do not reach the envelope.
         return self.codec.encode(values) if text is None else (decode(text), text)
+
+    def _collect_extras(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Move undeclared arguments into the parameters that are marked with `Extras`."""
+        if named := self._extras.get(Extras.NAMED):
+            declared = set(self.fields) - set(self._extras.values())  # A keyword may be named "args" or "kwargs".
+            unknown = {name: value for name, value in kwargs.items() if name not in declared}
+            kwargs = {name: value for name, value in kwargs.items() if name in declared} | {named: unknown}
+        if listed := self._extras.get(Extras.LISTED):
+            number = self.fields.index(listed)
+            kwargs = {**kwargs, listed: [*args[number:]]} if len(args) > number else kwargs
+            args = args[:number]
+        return args, kwargs
 
     def bind_many(self, calls: Sequence[Mapping[str, Any]]) -> Sequence[str]:
         """Encode calls as JSON text. An error includes the invalid call's index."""
@@ -323,15 +356,16 @@ class ParametersPayload:
 
     def encode(self, value: object) -> Any:
         """Validate a raw JSON object and return it with defaults applied."""
-        return self.codec.encode({**self._defaults, **self.codec.adopt(value)})[0]
+        return self.codec.encode({**self._validated_defaults, **self.codec.adopt(value)})[0]
 
-    def _check_defaults(self, parameters: Sequence[Parameter]) -> None:
+    def _validate_defaults(self, parameters: Sequence[Parameter]) -> None:
         for parameter in parameters:
             if parameter.name in self._defaults:
                 what = f"the default of {parameter.name!r}"
                 try:
                     codec = TypeCodec(parameter.annotation, what=what, error=InvalidOption)
-                    codec.encode(codec.conform(parameter.default))
+                    self._validated_defaults[parameter.name] = codec.conform(parameter.default)
+                    codec.encode(self._validated_defaults[parameter.name])
                 except InvalidOption as error:
                     # The codec puts `what` at the start of some messages and in the middle of others.
                     message = str(error)

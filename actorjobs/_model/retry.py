@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, cast
 from actorjobs._model.run import HistoryEntry, Outcome, RunState
 from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
-from actorjobs.errors import InvalidOption, describe
+from actorjobs.errors import InvalidOption, Snooze, describe
 
 ErrorTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
 """An exception class or a tuple of exception classes, as accepted by `isinstance`."""
@@ -316,6 +316,13 @@ class Retry:
             raise InvalidOption(
                 f"Expected a stored retry policy as written by Retry.to_json(), with keys {', '.join(_STORED_FIELDS)}."
             ) from None
+
+
+class UncountedFailure(Snooze):
+    """A snooze that is recorded as a failed attempt, with the error it was raised from.
+
+    It is for handlers that count their own retries, so the run's policy does not apply.
+    """
 
 
 def measure_retry_time(history: Sequence[HistoryEntry], failures: int) -> timedelta:

@@ -77,6 +77,9 @@ _test_threads: list[tuple[asyncio.AbstractEventLoop, ThreadBridge]] = []
 first_imports: list[str] = []
 """The modules that a child process imports before it imports any handler."""
 
+before_fork: list[Callable[[], None]] = []
+"""Functions that load what each of a worker's child processes would otherwise load."""
+
 
 async def call_with_hooks(work: Callable[[], Awaitable[T]]) -> T:
     """Await `work()` inside the context managers from `around_calls`."""

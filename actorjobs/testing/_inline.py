@@ -41,6 +41,7 @@ from actorjobs.errors import (
     InvalidOption,
     ResultInvalid,
     RetryLater,
+    Snooze,
     TransactionRolledBack,
 )
 from actorjobs.testing._dispatcher import BaseDispatcher, watch_transaction
@@ -167,7 +168,7 @@ class InlineDispatcher(BaseDispatcher):
         if isinstance(returned, AttemptResult):
             if returned.error is not None:
                 stored.exceptions.append((ResultInvalid(returned.error.message), envelope.job))
-        elif result.outcome in (Outcome.FAILED, Outcome.TIMED_OUT) and not isinstance(returned, RetryLater):
+        elif result.outcome in (Outcome.FAILED, Outcome.TIMED_OUT) and not isinstance(returned, RetryLater | Snooze):
             stored.exceptions.append((returned.with_traceback(traceback), envelope.job))
 
 

@@ -12,6 +12,7 @@ from dramatiq.middleware import CurrentMessage
 
 import actorjobs as aj
 from actorjobs.integrations.dramatiq import call_actor
+from actorjobs.testing.harness import JobHarness
 
 broker = StubBroker()
 
@@ -65,3 +66,20 @@ async def test_actor_runs_inside_a_job(job: Any, actor: str, retries: int, sqlit
         run = await job.dispatch("ada@example.org")
         assert await run.result(timeout=60) == f"{run.id} {actor} ada@example.org {retries}"
     assert CurrentMessage.get_current_message() is None
+
+
+async def test_retry_without_a_delay_uses_the_backoff() -> None:
+    @dramatiq.actor(broker=broker)
+    def settle() -> None:
+        raise dramatiq.errors.Retry
+
+    @aj.job("payments:settle", retry=aj.Retry(3, aj.Fixed(600)))
+    def call_settle() -> None:
+        call_actor(settle)
+
+    async with JobHarness(call_settle, store="sqlite://") as harness:
+        handle = await call_settle.dispatch()
+        await harness.advance(599)
+        assert (await handle.run()).attempt == 1
+        await harness.advance(2)
+        assert (await handle.run()).attempt == 2

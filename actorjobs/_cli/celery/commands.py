@@ -73,7 +73,6 @@ def migrate(
     to: Annotated[
         Path | None, typer.Option(metavar="FILE", help="The module to write. Default: standard output.")
     ] = None,
-    types: Annotated[bool, typer.Option(help="Validate arguments against type hints, unlike Celery.")] = True,
 ) -> None:
     """Generate jobs, schedules and a runtime from a Celery app.
 
@@ -83,7 +82,7 @@ def migrate(
     from actorjobs.integrations.celery._migration.module import migrate as migrate_tasks
 
     module: dict[str, Any] = {} if to is None else {"module": _get_module_name(to)}
-    migration = migrate_tasks(app, name, with_types=types, **module)
+    migration = migrate_tasks(app, name, **module)
     if to is None:
         typer.echo(migration.source, nl=False)
         return

@@ -10,10 +10,11 @@ import typer
 
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppArgument
-from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker, take_parent_pipe
+from actorjobs._cli.worker.process import WorkerOptions, needs_fork_server, parse_queues, run_worker, take_parent_pipe
 from actorjobs._engine.events import attempt_logger
 from actorjobs._imports import WORKER_MODULES, preload
 from actorjobs._support import platform
+from actorjobs._support.framework_hooks import before_fork
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs, default_root_level
 
@@ -104,6 +105,9 @@ def worker(
     preload(*WORKER_MODULES, "_isolation.parent.runner")
     with default_root_level(level):
         runtime = load_app(app_name)
+    if needs_fork_server(runtime):
+        for load in before_fork:
+            load()
     if log_attempts is not None:  # The application's `dictConfig` would reset an earlier level.
         attempt_logger.setLevel(logging.INFO if log_attempts else logging.WARNING)
 

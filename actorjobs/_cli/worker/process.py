@@ -109,12 +109,16 @@ def exit_status(code: int) -> int:
     return code if code >= 0 else 128 - code
 
 
+def needs_fork_server(runtime: Runtime) -> bool:
+    """Return `True` if any of the runtime's jobs runs in a forked child process."""
+    return platform.CAN_FORK and any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
+
+
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     """Perform runs until a signal arrives, and return the exit status."""
     notifier = SystemdNotifier()  # This hides systemd's variables from the fork server.
-    needs_fork_server = any(may_fork(get_definitions(runtime)[name]) for name in runtime.job_names)
     # Fork before telemetry and the runtime start threads and open connections.
-    with prefork() if needs_fork_server and platform.CAN_FORK else nullcontext():
+    with prefork() if needs_fork_server(runtime) else nullcontext():
         return _run_worker(runtime, options, notifier, take_parent_pipe())
 
 

@@ -30,6 +30,7 @@ from actorjobs._isolation import child_guard, forking, lifeline
 from actorjobs._isolation.child import main as child
 from actorjobs._isolation.child.pipe import Pipe
 from actorjobs._isolation.process_state import flush_files
+from actorjobs._support.framework_hooks import before_fork
 
 STATUS: Final = struct.Struct("?i")
 """A record on a status pipe: `(False, process ID)` or `(True, exit status)`."""
@@ -47,6 +48,8 @@ def main(fd: int, lifeline_fd: int) -> None:
     setup = child.receive_setup(pipe)
     try:
         child.import_application(setup)
+        for load in before_fork:
+            load()
     except BaseException as error:
         child.report_start_failure(pipe, error)
         sys.exit(1)

@@ -31,7 +31,7 @@ def convert_payload(job: Definition, payload: Any, version: int) -> Any:
     schema = job.payload
     try:
         value = decode_known(job, payload, version)
-        return schema.bind(**value)[0] if isinstance(schema, ParametersPayload) else schema.encode(value)
+        return schema.encode_fields(value)[0] if isinstance(schema, ParametersPayload) else schema.encode(value)
     except PayloadInvalid:
         raise
     except Exception as error:  # A validator can raise anything, and its message could expose the payload.

@@ -2,52 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from enum import Enum
-from typing import Annotated, Any, TypeAlias
+import json
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, TypeAlias, cast
 
-from pydantic import BeforeValidator
-from pydantic_core import to_jsonable_python
+from kombu.utils.json import dumps, object_hook
+from pydantic import AfterValidator
 
-from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._jobs.payloads import Extras
 
-
-class Extras(Enum):
-    """Markers for the job parameters that collect `*args` and `**kwargs`."""
-
-    LISTED = "*args"
-    NAMED = "**kwargs"
+_OMITTED: Final = {"__type__": "default", "__value__": None}
+"""The stored form of `...`."""
 
 
-ModelFields: TypeAlias = Annotated[dict[str, Any], BeforeValidator(to_jsonable_python)]
-"""The fields of a model, as JSON.
+def encode_value(value: Any) -> Any:
+    """Convert a value to Celery's JSON. Converting it again changes nothing."""
+    try:
+        return json.loads(dumps(_OMITTED if value is ... else value))
+    except TypeError as error:
+        raise ValueError(f"Expected a value that Celery can serialize as JSON. {error}") from None
 
-Unlike in a plain dict, decimals and dates may be converted to strings, because the
-Celery task rebuilds the model from the fields.
+
+def decode_value(value: Any) -> Any:
+    """Restore the values that `encode_value` has converted."""
+    if isinstance(value, dict):
+        decoded = {key: decode_value(item) for key, item in cast("dict[str, Any]", value).items()}
+        return ... if decoded == _OMITTED else object_hook(decoded)
+    return [decode_value(item) for item in cast("Iterable[Any]", value)] if isinstance(value, list) else value
+
+
+CeleryJSON: TypeAlias = Annotated[Any, AfterValidator(encode_value)]
+"""Any value that Celery can serialize as JSON, including decimals, UUIDs and dates.
+
+The value is stored in Celery's encoding, which `call_task` decodes. A default of `...`
+stands for the task's own default.
 """
 
-ExtraArgs: TypeAlias = Annotated[list[Any] | None, Extras.LISTED]
+ExtraArgs: TypeAlias = Annotated[list[CeleryJSON] | None, Extras.LISTED]
 """The `*args` of a Celery task."""
-ExtraKwargs: TypeAlias = Annotated[dict[str, Any] | None, Extras.NAMED]
+ExtraKwargs: TypeAlias = Annotated[dict[str, CeleryJSON] | None, Extras.NAMED]
 """The `**kwargs` of a Celery task, or the keywords that its class's `__call__` takes."""
-
-
-def merge_extras(
-    payload: ParametersPayload, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Move undeclared arguments into the `ExtraArgs` and `ExtraKwargs` parameters."""
-    marked = {
-        marker: name
-        for name, markers in payload.field_metadata.items()
-        for marker in markers
-        if isinstance(marker, Extras)
-    }
-    if named := marked.get(Extras.NAMED):
-        declared = set(payload.fields) - set(marked.values())  # A keyword may be named "args" or "kwargs".
-        unknown = {name: value for name, value in kwargs.items() if name not in declared}
-        kwargs = {name: value for name, value in kwargs.items() if name in declared} | {named: unknown}
-    if listed := marked.get(Extras.LISTED):
-        number = payload.fields.index(listed)
-        kwargs = {**kwargs, listed: [*args[number:]]} if len(args) > number else kwargs
-        args = args[:number]
-    return args, kwargs

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import zip_longest
 from typing import Any, Final, cast
 
-from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
 
 from actorjobs._jobs.definition import Definition
@@ -19,7 +16,6 @@ from actorjobs._model.run import After, Envelope
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
-from actorjobs.integrations.celery._fields import merge_extras
 from actorjobs.integrations.celery._names import get_celery_queue, job_name, queue_name
 from actorjobs.integrations.celery._tasks.execute import calls_task, get_celery_app, has_time_limits
 from actorjobs.integrations.celery._transport.consumer import Message
@@ -185,16 +181,13 @@ def _build_envelope(
         PayloadInvalid: The job takes a model, but the call passes other arguments.
     """
     if isinstance(definition.payload, ParametersPayload):
-        args, kwargs = merge_extras(definition.payload, args, kwargs)
-        encoded = _encode_untyped(definition, {**dict(zip(definition.payload.fields, args, strict=False)), **kwargs})
-        args = [encoded.get(name, value) for name, value in zip_longest(definition.payload.fields[: len(args)], args)]
-        kwargs = {name: encoded.get(name, value) for name, value in kwargs.items()}
+        _reject_lossy(definition, {**dict(zip(definition.payload.fields, args, strict=False)), **kwargs})
         return ArgsDispatchable[..., Any](definition).options(**options).envelope(*args, **kwargs)
     if len(args) > 1 or (args and kwargs):
         raise PayloadInvalid(f"{definition.name} takes a model. Call the task with keyword arguments or one dict.")
     arguments: Any = args[0] if args else kwargs
     if isinstance(arguments, dict):
-        _encode_untyped(definition, cast("dict[str, Any]", arguments))
+        _reject_lossy(definition, cast("dict[str, Any]", arguments))
     fields: Any = to_jsonable_python(arguments)
     return Dispatchable[Any, Any](definition).options(**options).envelope(fields)
 
@@ -222,40 +215,27 @@ def _build_dependent_envelope(
                 f"got the previous task's result and {len(args)} more."
             )
         named = {**dict(zip(names[1:], args, strict=False)), **kwargs}
-        step = (
-            ArgsDispatchable[..., Any](definition)
-            .options(**options)
-            .step(**{**named, **_encode_untyped(definition, named)})
-        )
+        _reject_lossy(definition, named)
+        step = ArgsDispatchable[..., Any](definition).options(**options).step(**named)
         input_fields = names[0]
     return step._request.envelope.model_copy(update={"after": (After(id=previous.id, input_fields=input_fields),)})  # pyright: ignore[reportPrivateUsage]
 
 
-def _encode_untyped(definition: Definition, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Encode untyped arguments that would otherwise reach the job as strings.
-
-    Decimals, UUIDs, dates and times are encoded as Celery JSON, which `call_task`
-    decodes.
-
-    Returns:
-        The payload with those arguments encoded.
-
-    Raises:
-        PayloadInvalid: The call has arguments of these types, but the job does not use
-            `call_task`.
-    """
+def _reject_lossy(definition: Definition, arguments: Mapping[str, Any]) -> None:
+    """Raise `PayloadInvalid` if a decimal, UUID, date or time would become a string."""
+    if calls_task(definition):  # `CeleryJSON` preserves them, and the dispatch checks any other type.
+        return
     typed = {
         name: kinds for name in definition.payload.fields or () if (kinds := _find_non_json_types(arguments.get(name)))
     }
     changed = definition.payload.partial.find_lossy_fields({name: arguments[name] for name in typed}) if typed else ()
-    if changed and not calls_task(definition):
+    if changed:
         name = changed[0]
         kind = min(typed[name])
         raise PayloadInvalid(
             f"payload.{name} contains a value of type {kind}, which would become a string. Annotate parameter "
             f"{name!r} of job {definition.name} with a type such as {kind} or list[{kind}]."
         )
-    return {name: json.loads(dumps(arguments[name])) for name in changed}
 
 
 def _find_non_json_types(value: Any) -> set[str]:

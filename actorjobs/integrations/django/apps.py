@@ -1,16 +1,20 @@
 """Configure the actorjobs Django app."""
 
+import logging
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
+from django.conf import settings
+from django.db import connections
 from django.db.models.signals import post_migrate
 
 from actorjobs._jobs.declare.schedule import envelope_adapters
 from actorjobs._jobs.definition import Definition, definition_adapters
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
-from actorjobs._support.framework_hooks import around_calls, around_threads, first_imports, thread_bridges
+from actorjobs._support.framework_hooks import around_calls, around_threads, before_fork, first_imports, thread_bridges
 from actorjobs.integrations.django._connections import bridge, fresh_connections, scope_connections
 from actorjobs.integrations.django._schema import sync_schema
 from actorjobs.integrations.django._tasks.options import HAS_TASKS
@@ -35,6 +39,17 @@ class ActorjobsConfig(AppConfig):
         around_threads.append(fresh_connections)
         thread_bridges.append(bridge)
         first_imports.append("actorjobs.integrations.django.main")
+        before_fork.append(_import_urlconf)
+
+
+def _import_urlconf() -> None:
+    """Import the URLconf and its views, as the first `reverse()` in each child would."""
+    try:
+        if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str):
+            import_module(urlconf)
+    except Exception:  # A worker may lack the dependencies of the views, and its jobs may not need them.
+        logging.getLogger("actorjobs.worker").warning("Failed to import ROOT_URLCONF before forking", exc_info=True)
+    connections.close_all()  # A query at import time would prevent the fork.
 
 
 def _runtime() -> Dispatcher:

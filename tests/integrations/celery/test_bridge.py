@@ -14,7 +14,7 @@ from celery import Celery
 from kombu import Connection, Queue
 
 import actorjobs as aj
-from actorjobs.integrations.celery import CeleryBridge, ModelFields, call_errback, requeue_rejected
+from actorjobs.integrations.celery import CeleryBridge, call_errback, requeue_rejected
 from actorjobs.integrations.celery._transport.consumer import BridgeConsumer
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
@@ -204,18 +204,6 @@ async def test_rejects_values_that_would_become_strings(
         "payload.ctx_text",
     ):
         assert message in caplog.text
-
-
-async def test_model_fields_are_passed_as_json(shop: Shop, sqlite_url: str) -> None:
-    await shop.produce("ship.delay(Order(number=7, total='1.50').model_dump())")
-
-    @aj.job("shop.tasks.ship")
-    async def ship(order: ModelFields) -> Any:
-        return order
-
-    async with bridged(shop, sqlite_url, jobs=[ship]) as runtime:
-        [run] = (await wait_for_finished(runtime, 1)).values()
-    assert run.result == {"number": 7, "total": "1.50"}
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])

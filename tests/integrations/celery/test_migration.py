@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs import RunState
-from actorjobs.integrations.celery._migration.types import TypeWriter
 from tests.integrations.celery.conftest import PROJECT
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -51,7 +49,6 @@ def test_generated_module_works_without_edits(run: Run, tmp_path: Path) -> None:
         "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which actorjobs does not "
         "send. Move its setup and teardown to the runtime's context= option.",
         "differs: shop/celery.py:33: Every worker runs all schedules",
-        "differs: Type hints are enforced",
         "left out: shop/celery.py:40 (high water): The schedule has unsupported timing: Tides",
         "left out: shop/celery.py:41 (payday): Celery requires both",
     ):
@@ -117,7 +114,9 @@ print(json.dumps(options))
     assert options["shop.tasks.report"] == ["celery", 1, 60, 4]
     assert "limit=30, per=60" in options["limit"]
     assert options.keys() - options["isolated"] == {"shop.tasks.report_error", "limit", "isolated"}
-    assert 'aj.Schedule(\n            "leap-day",\n            job=label,' in source  # The entry uses an alias.
+    assert (
+        'aj.Schedule(\n            "leap-day",\n            job=label.envelope(' in source
+    )  # The entry uses an alias.
     for line in ('cron="*/20 7 * * mon-fri"', 'tz="Europe/Berlin"', "every=30", 'queue="reports", expires_in=3600'):
         assert line in source
 
@@ -157,7 +156,6 @@ def test_report_describes_custom_scheduler_counts_and_external_module(run: Run, 
         "celery.conf.beat_schedule = {'flood': {'task': 'tides.rise', 'schedule': 60, 'args': [1]}}\n"
     )
     output = run("actorjobs", "migrate", "celery", "tides:app", "--to", "moved.py")
-    assert "to do: Add type hints to 2 parameters." in output
     assert "(1 job, 0 schedules)" in output
     assert "(flood): The schedule's arguments do not match its task: missing a required argument: 'b'." in output
     assert "left out: tides.py:4: Schedules managed by Tides are not migrated" in output
@@ -198,13 +196,6 @@ def test_django_project_gets_a_django_jobs_module(run: Run, tmp_path: Path) -> N
     assert "orders.tasks.export" in run("python", "manage.py", "actorjobs", "schedules", "list")
 
 
-def test_actorjobs_types_are_written_with_public_names() -> None:
-    writer = TypeWriter()
-    assert writer.name(list[RunState]) == "list[actorjobs.RunState]"
-    assert writer.value(RunState.QUEUED) == "actorjobs.RunState.QUEUED"
-    assert writer.modules == {"typing", "actorjobs", "actorjobs.integrations.celery"}
-
-
 WORKER_EXTENSIONS = """
 from celery import Celery, bootsteps
 from celery.worker.request import Request
@@ -224,7 +215,7 @@ def report(): ...
 @app.task(Request="elsewhere:Audited", time_limit=10**9)
 def export(): ...
 
-@app.task
+@app.task(retry_on_worker_lost=True)
 def plain(): ...
 """
 
@@ -237,5 +228,6 @@ def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, t
     assert "extended.py:14: The Request class extended.Alerting is not used" in output
     assert "The Request class elsewhere.Audited" in output
     assert output.count("The Request class") == 2
+    assert "Despite retry_on_worker_lost" in output
     assert "left out" not in output
     assert "serializer" not in output

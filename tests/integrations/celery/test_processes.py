@@ -163,7 +163,7 @@ async def test_tasks_behave_the_same_in_both_workers(shop: Shop, worker: str, sq
 
 
 async def test_untyped_call_keeps_its_queue_and_arguments(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
-    migration = shop.start("actorjobs", "migrate", "celery", "shop", "--no-types", f"--to={tmp_path}/moved.py")
+    migration = shop.start("actorjobs", "migrate", "celery", "shop", f"--to={tmp_path}/moved.py")
     await shop.produce(f"add.apply_async(('1', '2'), queue='{shop.queue}.emails')")
     assert migration.wait(TIMEOUT_SECONDS) == 0
     assert "The generated code failed" not in (tmp_path / "moved.py").read_text(encoding="utf-8")

@@ -15,6 +15,7 @@ from celery.schedules import crontab
 
 import actorjobs
 from actorjobs._support.frozen import frozen
+from actorjobs.integrations.celery._fields import CeleryJSON
 from actorjobs.integrations.celery._migration.layout import (
     ModuleContents,
     notes_for_django,
@@ -30,7 +31,6 @@ from actorjobs.integrations.celery._migration.settings import (
     note_worker_extensions,
 )
 from actorjobs.integrations.celery._migration.tasks import PROCESSES, GeneratedJob, get_task_function, write_job
-from actorjobs.integrations.celery._migration.types import TypeWriter
 from actorjobs.integrations.celery._names import job_name, queue_name
 
 _ABOUT_PROCESSES: Final = (
@@ -62,15 +62,13 @@ class Migration:
     schedules: int
 
 
-def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, with_types: bool = True) -> Migration:
+def migrate(app: Celery, name: str, module: str = "myapp.jobs") -> Migration:
     """Generate jobs and schedules for a Celery application, without connecting to it.
 
     Args:
         app: The application, with its tasks imported. See `find_application`.
         name: The application's import path, as `module:attribute`.
         module: The import path that the generated module will have.
-        with_types: Whether to copy type hints. Without them, jobs accept arguments as
-            they were sent.
 
     Returns:
         The generated source code and its notes.
@@ -78,22 +76,24 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, with_types: b
     app.finalize()
     settings = find_settings_modules(name.partition(":")[0])
     notes = Notes()
-    types = TypeWriter(with_hints=with_types)
     note_settings(app, settings, notes)
     tasks, aliases = _tasks(app)
     user_tasks = [task for key, task in tasks.items() if not key.startswith("celery.")]
-    note_calls(user_tasks, notes, with_types=with_types)
+    note_calls(user_tasks, notes)
     note_worker_extensions(app, user_tasks, settings, notes)
     names = Counter(map(job_name, tasks))
     jobs: dict[str, GeneratedJob] = {}
-    defined: dict[str, Any] = {"aj": actorjobs, "celery_app": app, "__name__": "migrated"}
+    defined: dict[str, Any] = {
+        "aj": actorjobs,
+        "actorjobs": actorjobs,
+        "CeleryJSON": CeleryJSON,
+        "__name__": "migrated",
+    }
     for key, function in _choose_function_names(tasks).items():
         note = notes.at(source_location(get_task_function(tasks[key])) or key)
         if names[job_name(key)] > 1:
             note(Kind.OMITTED, "Its job name would collide with another, because job names are lowercase.")
-        elif _try_execute(
-            (job := write_job(tasks[key], aliases[key], function, types, note)).source, defined, types, note
-        ):
+        elif _try_execute((job := write_job(tasks[key], aliases[key], function, note)).source, defined, note):
             jobs |= dict.fromkeys((key, *aliases[key]), job)
     schedules: list[GeneratedSchedule] = []
     for entry_name, entry in sorted(_schedules(app).items()):
@@ -103,7 +103,7 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, with_types: b
         if key not in jobs:
             note(Kind.OMITTED, f"There is no job for {key}.")
         elif (schedule := write_schedule(entry_name, entry, app.tasks[key], jobs[key].name, note)) and _try_execute(
-            schedule.source, defined, types, note
+            schedule.source, defined, note
         ):
             schedules.append(schedule)
     if schedules and app.conf.beat_schedule:
@@ -119,9 +119,7 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, with_types: b
         for text in notes_for_django(module, queues, has_schedules=bool(schedules)):
             notes.add(None, Kind.TO_DO, text)
     unique_jobs = list(dict.fromkeys(jobs.values()))
-    parts = ModuleContents(
-        app=name, modules=types.modules, jobs=unique_jobs, schedules=schedules, queues=queues, notes=[*notes]
-    )
+    parts = ModuleContents(app=name, jobs=unique_jobs, schedules=schedules, queues=queues, notes=[*notes])
     task_modules = {get_task_function(tasks[key]).__module__ for key in jobs.keys() & tasks.keys()}
     return Migration(
         source=render_django(parts, task_modules) if is_django else render_standalone(parts),
@@ -162,9 +160,8 @@ def _queues(app: Celery, jobs: Iterable[GeneratedJob], schedules: Iterable[Gener
     return dict.fromkeys(sorted(names), str(app.conf.worker_concurrency or "os.cpu_count() or 1"))
 
 
-def _try_execute(source: str, defined: dict[str, Any], types: TypeWriter, note: Note) -> bool:
+def _try_execute(source: str, defined: dict[str, Any], note: Note) -> bool:
     """Execute generated code in the `defined` namespace and return `True` on success."""
-    defined |= types.names | defined  # As in the generated module, a function shadows an import.
     try:
         exec(source, defined)
     except Exception as error:  # This includes `SyntaxError`.
@@ -177,5 +174,5 @@ def _choose_function_names(tasks: Mapping[str, Any]) -> dict[str, str]:
     """Choose each job's function name, reusing the task's unless it is taken."""
     short = {key: get_task_function(task).__name__ for key, task in tasks.items()}
     taken = Counter(short.values()) + Counter([*dir(builtins), *sys.stdlib_module_names])
-    taken.update(["run", "aj", "celery_app", "runtime", *(key.partition(".")[0] for key in tasks)])
+    taken.update(["run", "aj", "actorjobs", "celery_app", "runtime", *(key.partition(".")[0] for key in tasks)])
     return {key: name if taken[name] == 1 else re.sub(r"\W", "_", key) for key, name in short.items()}

@@ -15,7 +15,7 @@ from actorjobs._support.frozen import frozen
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.tasks import get_broker, get_signature
-from actorjobs.integrations.celery._migration.text import INDENT, literal
+from actorjobs.integrations.celery._migration.text import INDENT, literal, quote
 from actorjobs.integrations.celery._names import job_name, queue_name
 from actorjobs.integrations.celery._transport.message import run_priority, time_limit
 
@@ -33,19 +33,22 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None
+    args = list(entry.get("args") or ())
+    kwargs = dict(entry.get("kwargs") or {})
     try:
-        arguments = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+        get_signature(task).bind(*args, **kwargs)
     except TypeError as error:
         note(Kind.OMITTED, f"The schedule's arguments do not match its task: {error}.")
         return None
-    payload = literal(arguments)
-    if payload is None:
+    if literal([args, kwargs]) is None:
         note(Kind.OMITTED, "The schedule's arguments are not literals.")
         return None
     options = _options(entry.get("options") or {}, get_broker(task.app), note)
     text = ", ".join(f"{option}={literal(value)}" for option, value in options.items())
-    lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}{f'.options({text})' if options else ''}", *timing]
-    lines += [f"payload={payload}"] if arguments else []
+    job += f".options({text})" if options else ""
+    arguments = [*map(quote, args), f"**{quote(kwargs)}"] if kwargs else [*map(quote, args)]
+    job += f".envelope({', '.join(arguments)})" if arguments else ""
+    lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}", *timing]
     source = "aj.Schedule(\n" + "".join(f"{INDENT}{line},\n" for line in lines) + ")"
     return GeneratedSchedule(source=source, queue=options.get("queue"))
 

@@ -16,7 +16,7 @@ from celery.utils.dispatch import Signal
 
 from actorjobs._support.text import plural
 from actorjobs.integrations.celery._migration.notes import Kind, Notes, display_path, source_location
-from actorjobs.integrations.celery._migration.tasks import get_signature, get_task_function, is_decorated
+from actorjobs.integrations.celery._migration.tasks import get_task_function, is_decorated
 from actorjobs.integrations.celery._transport.message import is_accepted
 
 _SUPPORTED_SIGNALS: Final = {
@@ -122,18 +122,12 @@ def _qualified_name(target: Any) -> str:
     return f"{kind.__module__}.{kind.__name__}"
 
 
-def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> None:
+def note_calls(tasks: Collection[Any], notes: Notes) -> None:
     """Add notes about differences common to all tasks, and about remote control calls."""
     if early := sum(not task.acks_late for task in tasks):
         text = (
             f"If a worker dies, Celery drops tasks without acks_late=True ({plural(early, 'task')}), "
             "but actorjobs runs them again."
-        )
-        notes.add(None, Kind.DIFFERS, text)
-    if with_types and (typed := sum(_has_hints(task) for task in tasks)):
-        text = (
-            f"Type hints are enforced ({plural(typed, 'task')}): int converts '7' to 7, and str rejects a UUID. "
-            "Pass --no-types to accept any value."
         )
         notes.add(None, Kind.DIFFERS, text)
     if wrapped := sum(task.typing and is_decorated(task) for task in tasks):
@@ -142,19 +136,10 @@ def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> Non
             "If a decorator adds or removes arguments, set typing=False and migrate again."
         )
         notes.add(None, Kind.DIFFERS, text)
-    parameters = [parameter for task in tasks for parameter in get_signature(task).parameters.values()]
-    if untyped := sum(parameter.annotation is parameter.empty for parameter in parameters):
-        notes.add(
-            None, Kind.TO_DO, f"Add type hints to {plural(untyped, 'parameter')}. Untyped parameters accept any JSON."
-        )
     packages = {type(task).__module__.partition(".")[0] for task in tasks}
     for location in Sources(sorted(name for name in [*sys.modules] if _is_in(name, packages))).find(_CONTROL):
         text = "Celery's remote control does not affect runs. Use run.cancel() and runtime.queues."
         notes.add(location, Kind.DIFFERS, text)
-
-
-def _has_hints(task: Any) -> bool:
-    return any(parameter.annotation is not parameter.empty for parameter in get_signature(task).parameters.values())
 
 
 def _handlers(signal: Any) -> Iterator[Any]:

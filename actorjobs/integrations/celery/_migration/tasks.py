@@ -13,8 +13,7 @@ from celery import Task
 from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
-from actorjobs.integrations.celery._migration.text import INDENT, literal, quote, wrap_items
-from actorjobs.integrations.celery._migration.types import ANY, INTEGRATION_MODULE, TypeWriter
+from actorjobs.integrations.celery._migration.text import INDENT, INTEGRATION_MODULE, literal, quote, wrap_items
 from actorjobs.integrations.celery._names import get_celery_queue, get_route, job_name, queue_name
 from actorjobs.integrations.celery._tasks.execute import POSITIONAL, has_time_limits
 from actorjobs.integrations.celery._transport.message import is_accepted, run_priority, time_limit
@@ -37,6 +36,8 @@ _ANY_CALL: Final = inspect.Signature(
 )
 PROCESSES: Final = {"prefork", "processes", "solo"}
 """The Celery pools in which a task has a process to itself."""
+_RESERVED: Final = {"celery_app", "actorjobs"}
+"""The names that a job uses, and that its parameters must not shadow."""
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
 _ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb|trace)\w*( .*)?")
 """The parameter names of an errback, as in `def on_error(request, exc, traceback)`."""
@@ -51,41 +52,31 @@ class GeneratedJob:
     queue: str
 
 
-def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, note: Note) -> GeneratedJob:
+def write_job(task: Any, aliases: Sequence[str], name: str, note: Note) -> GeneratedJob:
     """Generate the job for a task and its aliases."""
-    parameters = _parameters(task, types)
+    parameters = _parameters(task)
     options = _options(task, note)
     if aliases:
         options = {"routing_keys": literal(list(aliases)) or "", **options}
     if _ERRBACK.fullmatch(" ".join(parameter.name for parameter in parameters)):
-        return _write_errback(task, name, options, types, parameters[3:])
-    declared = [_declaration(parameter, types) for parameter in parameters]
+        return _write_errback(task, name, options, parameters[3:])
+    declared = [_declaration(parameter) for parameter in parameters]
     named = [index for index, parameter in enumerate(parameters) if parameter.kind in _NAMED]
     if named and parameters[named[0]].kind is Parameter.KEYWORD_ONLY:
         declared.insert(named[0], "*")
     passed = [_PASSED.get(parameter.kind, "{0}").format(parameter.name) for parameter in parameters]
-    result = types.text(get_signature(task).return_annotation) or ANY
-    # Mutable defaults are safe, because each run gets fresh values.
-    noqa = "  # noqa: B006" if any(isinstance(parameter.default, list | dict | set) for parameter in parameters) else ""
-    source = wrap_items(f"def {name}(", declared, f") -> {result}:{noqa}")
-    before = "" if result == "None" else "return "
+    source = wrap_items(f"def {name}(", declared, ") -> CeleryJSON:")
     call = wrap_items(
-        f"{INDENT}{before}{INTEGRATION_MODULE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")"
+        f"{INDENT}return {INTEGRATION_MODULE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")"
     )
     return _build_job(task, name, options, source + call)
 
 
-def _write_errback(
-    task: Any, name: str, options: Mapping[str, str], types: TypeWriter, others: Sequence[Parameter]
-) -> GeneratedJob:
+def _write_errback(task: Any, name: str, options: Mapping[str, str], others: Sequence[Parameter]) -> GeneratedJob:
     """Generate the job for an errback that takes `(request, exc, traceback, *others)`."""
     # The errback's handler is async.
     kept = {option: value for option, value in options.items() if option != "isolation"}
-    declared = [
-        "ctx: aj.JobContext",
-        f"request: dict[str, {ANY}]",
-        *(_declaration(parameter, types) for parameter in others),
-    ]
+    declared = ["ctx: aj.JobContext", "request: CeleryJSON", *map(_declaration, others)]
     passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(parameter.name for parameter in others)]
     source = wrap_items(f"async def {name}(", declared, ") -> None:")
     call = wrap_items(f"{INDENT}await {INTEGRATION_MODULE}.call_errback(", passed, ")")
@@ -113,46 +104,33 @@ def get_task_function(task: Any) -> Any:
     return inspect.unwrap(_get_run_method(task))
 
 
-def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
+def _parameters(task: Any) -> list[Parameter]:
     """Return the parameters that the job declares.
 
-    A parameter that cannot be rendered, and any positional parameter after it, is
+    A parameter with a reserved name, and any positional parameter after it, is
     collected by the job's `args` or `kwargs` parameter instead. The Celery task then
     applies its own default.
     """
     parameters = list(get_signature(task).parameters.values())
     kinds: dict[Any, Parameter] = {parameter.kind: parameter for parameter in parameters}
-    unrenderable = [index for index, parameter in enumerate(parameters) if not _is_renderable(parameter, types)]
+    reserved = [index for index, parameter in enumerate(parameters) if parameter.name in _RESERVED]
     positional = [
         parameter
         for index, parameter in enumerate(parameters)
-        if parameter.kind in POSITIONAL and index < min(unrenderable, default=index + 1)
+        if parameter.kind in POSITIONAL and index < min(reserved, default=index + 1)
     ]
     named = [
         parameter
         for index, parameter in enumerate(parameters)
-        if parameter.kind is Parameter.KEYWORD_ONLY and index not in unrenderable
+        if parameter.kind is Parameter.KEYWORD_ONLY and index not in reserved
     ]
     var_positional = kinds.get(Parameter.VAR_POSITIONAL)
     var_keyword = kinds.get(Parameter.VAR_KEYWORD)
-    if unrenderable:
+    if reserved:
         var_positional = var_positional or Parameter("more", Parameter.VAR_POSITIONAL)
-    if unrenderable or type(task).__call__ is not _CALL:  # A custom `__call__` may add arguments.
+    if reserved or type(task).__call__ is not _CALL:  # A custom `__call__` may add arguments.
         var_keyword = var_keyword or Parameter("others", Parameter.VAR_KEYWORD)
     return [*positional, *filter(None, (var_positional, *named, var_keyword))]
-
-
-def _is_renderable(parameter: Parameter, types: TypeWriter) -> bool:
-    """Return `True` if the parameter can be rendered as source code.
-
-    A non-literal default, such as a `Decimal`, needs a type hint to survive JSON.
-    """
-    default = parameter.default
-    if parameter.name in ("celery_app", "actorjobs"):  # It would shadow a name that the job uses.
-        return False
-    if default is Parameter.empty or literal(default) is not None:
-        return True
-    return types.text(parameter.annotation, default) is not None and types.value(default) is not None
 
 
 def is_decorated(task: Any) -> bool:
@@ -169,27 +147,30 @@ def get_signature(task: Any) -> inspect.Signature:
     kind: Any = task.__class__
     if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
         return _ANY_CALL
-    try:
-        return inspect.signature(task.run, eval_str=True)
-    except Exception:  # A type may be imported only under `TYPE_CHECKING`.
-        return inspect.signature(task.run)
+    return inspect.signature(task.run)
 
 
-def _declaration(parameter: Parameter, types: TypeWriter) -> str:
+def _declaration(parameter: Parameter) -> str:
     if parameter.kind in _VARIADIC_DECLARATIONS:
         return f"{parameter.name}: {_VARIADIC_DECLARATIONS[parameter.kind]}"
-    default = parameter.default
-    text = types.text(parameter.annotation, default)
-    if default is Parameter.empty:
-        return f"{parameter.name}: {text or ANY}"
-    return f"{parameter.name}: {text or ANY} = {literal(default) or types.value(default)}"
+    if parameter.default is Parameter.empty:
+        return f"{parameter.name}: CeleryJSON"
+    return f"{parameter.name}: CeleryJSON = {_render_default(parameter.default)}"
+
+
+def _render_default(default: Any) -> str:
+    """Render a simple default, or `...` to let the task apply its own."""
+    is_simple = default is None or type(default) in (bool, int, float, str)
+    return (literal(default) if is_simple else None) or "..."
 
 
 def _options(task: Any, note: Note) -> Mapping[str, str]:
     """Return the job's options as source code."""
     if task.serializer != task.app.conf.task_serializer and not is_accepted(task.app, task.serializer):
         note(Kind.DIFFERS, f"The bridge rejects messages serialized with {task.serializer}. Set serializer='json'.")
-    if task.acks_late and task.reject_on_worker_lost:
+    if getattr(task, "retry_on_worker_lost", False):  # Celery 5.7 added this option.
+        note(Kind.DIFFERS, "Despite retry_on_worker_lost, the run is dead-lettered if only its child process dies.")
+    elif task.acks_late and task.reject_on_worker_lost:
         note(Kind.DIFFERS, "Despite reject_on_worker_lost, the run is dead-lettered if only its child process dies.")
     options = {"queue": quote(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
     options["max_size"] = "4 * 1024 * 1024"  # Celery has no size limit, so use the highest.

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 INDENT: Final = "    "
+INTEGRATION_MODULE: Final = "actorjobs.integrations.celery"
+"""The module that generated jobs import their helpers from."""
 _MAX_LINE_LENGTH: Final = 120
 
 

@@ -4,27 +4,30 @@ from __future__ import annotations
 
 import ctypes
 import socket
+import sys
 import threading
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from inspect import Parameter, signature
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from celery import signals, states
 from celery.app.task import Context
 from celery.app.trace import build_tracer, setup_worker_optimizations
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Retry, SoftTimeLimitExceeded
 from celery.utils.saferepr import saferepr
 from kombu.pools import producers
-from kombu.utils.json import dumps, object_hook
+from kombu.utils.json import dumps
 
 from actorjobs._jobs.context import JobContext, current_context
 from actorjobs._jobs.definition import Definition
+from actorjobs._model.retry import UncountedFailure
 from actorjobs._support import platform
 from actorjobs.errors import Cancel, Fail, Snooze
+from actorjobs.integrations.celery._fields import decode_value
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
 from actorjobs.integrations.celery._transport.message import (
@@ -39,8 +42,8 @@ from actorjobs.integrations.celery._transport.message import (
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The checkpoint key for the arguments and request changes of a `self.retry()` call."""
-_retries = ContextVar[list[Any]]("celery_retries")
-"""The signatures that `self.retry()` would have published."""
+_retries = ContextVar[list[tuple[Any, BaseException | None]]]("celery_retries")
+"""The signatures that `self.retry()` would have published, each with the error being handled."""
 _prepare_lock = threading.Lock()
 """A lock for one-time setup, because `@cache` does not prevent concurrent calls."""
 
@@ -52,7 +55,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     `self.replace()`, task hooks, signals and the result backend all work as they do in
     Celery. Celery publishes any chain, chord or errbacks that follow the task.
 
-    Celery controls retries, so declare the job with `retry=aj.Retry(attempts=1)`.
+    Celery controls retries, so declare the job with `retry=aj.Retry(attempts=1)`. Each
+    retry is recorded as a failed attempt, but does not count toward that limit.
     Without `isolation=`, `SoftTimeLimitExceeded` cannot interrupt a blocking call. If
     the task fails, its exception propagates.
 
@@ -67,8 +71,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     Raises:
         Snooze: The task requested a retry, or was rejected with `requeue` and has
             `acks_late`.
-        Cancel: The task raised `Ignore`, expired before its retry, or published its
-            retry to Celery's workers.
+        Cancel: The task raised `Ignore` or an error in its `throws`, expired before its
+            retry, or published its retry to Celery's workers.
         Fail: The task raised `Reject` and is not requeued.
         ContextMissing: The function was called outside a handler.
 
@@ -81,11 +85,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     """  # noqa: DOC501
     ctx = current_context()
     metadata: Mapping[str, Any] = ctx.meta.get("celery") or {}
-    args, kwargs = _restore_arguments(task, args, kwargs, metadata.get("passed"))
+    args, kwargs = restore_arguments(task, args, kwargs, metadata.get("passed"))
     task_id = metadata.get("id") or ctx.run_id
     request = _build_request(task, ctx, metadata, task_id)
     if (retry_state := ctx.state.get(_RETRY)) is not None:
         args, kwargs, changed = read_json(retry_state)
+        retried = changed["retries"] - request["retries"]
+        request["delivery_info"]["redelivered"] = ctx.attempt > ctx.failures + retried + 1
         request |= {**changed, "parent_id": task_id}  # In Celery, a task is the parent of its retry.
         if request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
             prepare_backend(task.app)
@@ -93,7 +99,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
             raise Cancel("The task expired before its retry.")
     max_length = task.app.amqp.argsrepr_maxsize
     request |= {"argsrepr": saferepr(tuple(args), max_length), "kwargsrepr": saferepr(kwargs, max_length)}
-    retries: list[Any] = []
+    retries: list[tuple[Any, BaseException | None]] = []
     _retries.set(retries)
     seconds = soft_limit(metadata) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
     with _prepare_lock:
@@ -101,9 +107,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = tracer(task_id, list(args), kwargs, request)  # Celery also passes a list to hooks.
     if retries:  # Retry even if the task caught `Retry`.
-        for retry in retries[:-1]:
+        for retry, _ in retries[:-1]:
             _publish_retry(ctx, retry)
-        raise _snooze_for_retry(ctx, retries[-1])
+        retry, error = retries[-1]
+        if info is not None and info.state == states.RETRY:
+            error = info.retval.exc or error
+        delay = _checkpoint_retry(ctx, retry)
+        raise UncountedFailure(delay) from (error or Retry(when=delay))
     if info is None:
         return result
     match info.state:
@@ -120,6 +130,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
                 context = Context({**request, "args": args, "kwargs": kwargs})
                 task.backend.mark_as_failure(task_id, rejected, request=context, store_result=store_result)
             raise Fail(f"The task was rejected: {rejected.reason}")
+        case _ if task.throws and isinstance(info.retval, task.throws):
+            raise Cancel(f"The task raised {type(info.retval).__name__}: {info.retval}") from info.retval
         case _:
             raise info.retval
 
@@ -140,31 +152,23 @@ def get_celery_app(definition: Definition) -> Any:
     return getattr(definition.handler, "__globals__", {}).get("celery_app")
 
 
-def _restore_arguments(
-    task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], passed: Any
+def restore_arguments(
+    task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], passed: Any = None
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Restore the producer's split between positional and keyword arguments."""
+    """Decode the arguments, and restore the producer's split into positional and keyword."""
     # Hooks and signals can see how each argument was passed. `passed` holds the number
     # of positional arguments and the names of the keyword arguments. Defaults that the
     # producer did not pass are dropped.
-    if passed is None:
-        return args, kwargs
-    count, names = passed
+    args = tuple(map(decode_value, args))
+    given = next((index for index, value in enumerate(args) if value is ...), len(args))
+    count, names = passed or (given, ())
     parameters = signature(task.run).parameters
     positional_names = [name for name, parameter in parameters.items() if parameter.kind in POSITIONAL]
-    positional = list(args[:count])
-    named = dict(kwargs)
+    named = {name: decode_value(value) for name, value in kwargs.items()}
     for name, value in zip(positional_names[count:], args[count:], strict=False):
         if name in names or value != parameters[name].default:
             named[name] = value
-    return tuple(map(_decode, positional)), {name: _decode(value) for name, value in named.items()}
-
-
-def _decode(value: Any) -> Any:
-    """Decode the Celery JSON values that `_plan` left in an argument."""
-    if isinstance(value, dict):
-        return object_hook({key: _decode(item) for key, item in cast("dict[str, Any]", value).items()})
-    return [_decode(item) for item in cast("Iterable[Any]", value)] if isinstance(value, list) else value
+    return args[:count], {name: value for name, value in named.items() if value is not ...}
 
 
 @contextmanager
@@ -224,7 +228,7 @@ def _intercept_retry(original: Any, *args: Any, **options: Any) -> Any:
     task_signature = original(*args, **options)
     retries = _retries.get(None)
     if "retries" in options and retries is not None:
-        task_signature.apply_async = partial(retries.append, task_signature)
+        task_signature.apply_async = partial(retries.append, (task_signature, sys.exception()))
     return task_signature
 
 
@@ -266,8 +270,8 @@ def _publish_retry(ctx: JobContext[Any], retry: Any) -> None:
         retry.__class__.apply_async(retry, producer=producer)
 
 
-def _snooze_for_retry(ctx: JobContext[Any], retry: Any) -> Snooze:
-    """Checkpoint a retry's arguments, count and timing, and return its `Snooze`."""
+def _checkpoint_retry(ctx: JobContext[Any], retry: Any) -> float:
+    """Checkpoint a retry's arguments, count and timing, and return its delay in seconds."""
     now = datetime.now(UTC)
 
     def to_datetime(value: Any) -> datetime:
@@ -278,4 +282,4 @@ def _snooze_for_retry(ctx: JobContext[Any], retry: Any) -> Snooze:
     changed = {name: to_datetime(value).isoformat() if value else None for name, value in times.items()}
     state = [list(retry.args), {**retry.kwargs}, {**changed, "retries": options["retries"]}]
     ctx.checkpoint_sync(**{_RETRY: dumps(state)})
-    return Snooze(max((to_datetime(times["eta"] or 0) - now).total_seconds(), 0.0))
+    return max((to_datetime(times["eta"] or 0) - now).total_seconds(), 0.0)

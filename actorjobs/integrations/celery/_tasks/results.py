@@ -14,7 +14,9 @@ from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._model.run import ErrorInfo, Observation, Outcome, RunState, describe_state
 from actorjobs.errors import Cancel, ContextMissing, ProcessDied
+from actorjobs.integrations.celery._fields import decode_value
 from actorjobs.integrations.celery._tasks.backend import import_backend, prepare_backend
+from actorjobs.integrations.celery._tasks.execute import restore_arguments
 from actorjobs.integrations.celery._transport.message import extract_continuation
 
 _REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
@@ -96,4 +98,6 @@ async def call_errback(task: Any, ctx: JobContext[Any], request: dict[str, Any],
     module, _, name = error.path.rpartition(".")
     serialized = {"exc_type": name, "exc_module": module, "exc_message": [error.message]}
     await asyncio.to_thread(prepare_backend, task.app)
-    await asyncio.to_thread(task, Context(request), task.backend.exception_to_python(serialized), error.stack, *args)
+    failure = (Context(decode_value(request)), task.backend.exception_to_python(serialized), error.stack)
+    args, kwargs = restore_arguments(task, (*failure, *args), {})
+    await asyncio.to_thread(task, *args, **kwargs)
