@@ -10,7 +10,7 @@ from dataclasses import fields
 from datetime import datetime
 from typing import Any, Final
 
-from actorjobs._admin.filters import check_strings, to_utc
+from actorjobs._admin.filters import check_string, to_utc
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
@@ -79,7 +79,8 @@ class Audit:
             InvalidOption: An argument is invalid.
             PolicyDenied: The policy does not allow listing all runs.
         """
-        check_strings(principal=principal, action=action)
+        principal = check_string(principal, "principal")
+        action = check_string(action, "action")
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
@@ -161,8 +162,9 @@ class Audit:
             InvalidOption: An argument is invalid.
             StoreUnavailable: The entry could not be written.
         """
-        check_text(action, "action", MAX_ACTION_LENGTH)
-        check_strings(target=target, reason=reason)
+        action = check_text(action, "action", MAX_ACTION_LENGTH)
+        target = check_string(target, "target")
+        reason = check_string(reason, "reason")
         tenant = None if tenant is None else normalize_tenant(tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from actorjobs._admin.audit import suppress_entries
 from actorjobs._admin.bulk import Plan
 from actorjobs._admin.context import AdminContext
-from actorjobs._admin.filters import check_strings
+from actorjobs._admin.filters import check_string
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
@@ -41,7 +41,7 @@ from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
-from actorjobs._support.validation import Tenant
+from actorjobs._support.validation import Tenant, normalize_name
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -87,13 +87,13 @@ class Batches:
     ) -> AsyncGenerator[Batch]:
         """Implement `Runtime.batch` and, if `outer` is given, `Batch.batch`."""
         require_step("Creating a batch")
-        check_text(name, "the batch name", max_length=128)
+        name = check_text(name, "the batch name", max_length=128)
         declared = {"then": then, "catch": catch, "finally": finally_}
         callbacks = {
             kind: _build_callback_envelopes(kind, group) for kind, group in declared.items() if group is not None
         }
         if key is not None:
-            check_text(key, "the batch key", max_length=255)
+            key = check_text(key, "the batch key", max_length=255)
         tenant = current_tenant() if tenant is None else check_tenant(tenant)
         tenants = resolve_batch_tenants(tenant)
         handler = running_context() if key is None else None
@@ -271,7 +271,7 @@ class Batches:
         Returns:
             The batches, excluding any that the policy does not allow reading.
         """
-        batches = await self._store.batches.list(name=name, limit=limit, cursor=cursor)
+        batches = await self._store.batches.list(name=normalize_name(name), limit=limit, cursor=cursor)
         return [info for info in batches if await self._guard.may_list(info.tenant)]
 
     async def events(self, batch_id: str) -> AsyncIterator[BatchInfo]:
@@ -360,7 +360,7 @@ class Batches:
         """
         info = await self.get(batch_id)
         await self._guard.require("cancel", tenant=info.tenant)
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
@@ -395,7 +395,7 @@ class Batches:
         """
         info = await self.get(batch_id)
         await self._guard.require("retry", tenant=info.tenant)
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
             run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))

@@ -6,13 +6,15 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeAlias, TypedDict, cast
+from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
 from actorjobs._jobs.policy import Guard
 from actorjobs._model.run import ExactJobs, RunFilter, RunState, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
-from actorjobs._support.validation import Tenant, normalize_tenant
+from actorjobs._support.validation import Tenant, normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
+
+S = TypeVar("S", bound=str | None)
 
 MIN_RATE = 0.01
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -94,10 +96,9 @@ def _parse_criterion(name: str, value: Any) -> Any:
             if not isinstance(value, bool | None):
                 raise InvalidOption(f"{name} must be True, False or None, got {type(value).__name__}.")
         case "payload":
-            for text in (*value, *value.values()) if value else ():
-                check_strings(payload=text)
+            return value and {check_string(path, name): check_string(text, name) for path, text in value.items()}
         case _ if name in _CRITERIA:
-            check_strings(**{name: value})
+            return check_string(value, name)
         case _:
             raise InvalidOption(f"Unknown criterion {name!r}. Expected one of: {', '.join(_CRITERIA)}.")
     return value
@@ -114,14 +115,14 @@ def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
     for name in names:
         if not isinstance(name, str):
             raise InvalidOption(f"{criterion} must be a string or a sequence of strings, got {type(name).__name__}.")
-    return names
+    return tuple(map(normalize_name, names))
 
 
-def check_strings(**values: object) -> None:
-    """Raise `InvalidOption` unless each argument is a string or `None`."""
-    for name, value in values.items():
-        if value is not None and not isinstance(value, str):
-            raise InvalidOption(f"{name} must be a string, got {type(value).__name__}.")
+def check_string(value: S, name: str) -> S:
+    """Return a plain string or `None`, and raise `InvalidOption` for any other value."""
+    if not isinstance(cast("object", value), str | None):
+        raise InvalidOption(f"{name} must be a string, got {type(value).__name__}.")
+    return normalize_name(value)
 
 
 async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:

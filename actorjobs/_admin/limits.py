@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actorjobs._admin.audit import OMITTED, AuditWriter
-from actorjobs._admin.filters import check_strings
+from actorjobs._admin.filters import check_string
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule, check_setting, override_rule
 from actorjobs._jobs.partitions import DYNAMIC, limit_key, limit_name
@@ -111,7 +111,8 @@ class Limits:
 
     async def _authorize(self, key: str) -> str:
         """Apply the policy to a key, and return the key under which its limit is stored."""
-        name, has_value, value = check_setting(key).partition("=")
+        key = check_setting(key)
+        name, has_value, value = key.partition("=")
         if has_value and not value.startswith("#"):
             key = limit_key(name, value)
         await self._services.guard.limit(key)
@@ -178,7 +179,7 @@ class Limits:
         Raises:
             InvalidOption: No run could have this key.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         _, has_value, value = check_setting(key).partition("=")
         key = await self._authorize(key)
         name = limit_name(key)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.export import load_run_details
-from actorjobs._admin.filters import check_strings
+from actorjobs._admin.filters import check_string
 from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import current_context
@@ -287,7 +287,7 @@ class Privacy:
 
 
 def _parse_subject(where: Sequence[str], reason: str | None) -> DataSubject:
-    check_strings(reason=reason)
+    reason = check_string(reason, "reason")
     subject = DataSubject(where)
     principal = current_principal()
     # Only application code chooses its principal. An operator cannot pass another name.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from actorjobs._admin.audit import AuditWriter
-from actorjobs._admin.filters import check_strings
+from actorjobs._admin.filters import check_string
 from actorjobs._brokers.backlog import list_queues
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import check_concurrency
@@ -42,7 +42,6 @@ class Queues:
             UnknownQueue: The queue does not exist.
             PolicyDenied: The policy does not allow the change.
         """
-        check_queue_name(name)
         await self._services.guard.require("pause", queue=name)
         declared = self._services.registry.queue_names
         if name in declared:
@@ -83,7 +82,8 @@ class Queues:
             UnknownQueue: The queue does not exist.
             PolicyDenied: The policy denies the `pause` action for the queue.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
+        name = check_queue_name(name)
         await self._check(name)
         await self._store.queues.set(name, is_paused=True, reason=reason)
         self._services.events.setting_changed("queue_paused", name, reason=reason)
@@ -104,6 +104,7 @@ class Queues:
             UnknownQueue: The queue does not exist.
             PolicyDenied: The policy denies the `pause` action for the queue.
         """
+        name = check_queue_name(name)
         await self._check(name)
         await self._store.queues.set(name, is_paused=False)
         self._services.events.setting_changed("queue_resumed", name)
@@ -126,6 +127,7 @@ class Queues:
             UnknownQueue: The queue does not exist.
             PolicyDenied: The policy denies the `pause` action for the queue.
         """
+        name = check_queue_name(name)
         await self._check(name)
         if concurrency is not None:
             check_concurrency(concurrency)

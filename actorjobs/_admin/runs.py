@@ -18,7 +18,7 @@ from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Pla
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.diagnostics.explain import Explanation, explain, get_status, load_details, load_snapshot
 from actorjobs._admin.export import export_runs
-from actorjobs._admin.filters import Criteria, States, authorize_filter, build_filter, check_strings, to_utc
+from actorjobs._admin.filters import Criteria, States, authorize_filter, build_filter, check_string, to_utc
 from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing
 from actorjobs._admin.watch.tail import Change, Tail
 from actorjobs._admin.watch.waiting import RunWaiter
@@ -53,7 +53,7 @@ from actorjobs._store.reports import RunCounts, RunPage
 from actorjobs._support.clock import seconds
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import did_you_mean
-from actorjobs._support.validation import Tenant, check_integer, check_number
+from actorjobs._support.validation import Tenant, check_integer, check_number, normalize_name
 from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
@@ -228,7 +228,7 @@ class Runs:
             RunNotFound: No run matches.
             InvalidOption: Several runs match, or the search timed out.
         """
-        check_strings(short_id=short_id)
+        short_id = check_string(short_id, "short_id")
         if is_run_id(short_id):
             return short_id
         text = short_id.lower()
@@ -375,7 +375,7 @@ class Runs:
             PolicyDenied: The policy denies the `cancel` action on the run or on one of
                 its children. Nothing is canceled.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         before = await self._store.runs.get(run_id)
         await self._guard.require_on("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
@@ -428,7 +428,7 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         plan = build_plan(options, possible=UNFINISHED | {RunState.DEAD_LETTERED}, default=UNFINISHED)
 
         async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
@@ -478,7 +478,9 @@ class Runs:
             PayloadInvalid: `payload` is not valid for the job.
             PolicyDenied: The policy denies the `replay` action.
         """
-        return await self._replay(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
+        return await self._replay(
+            run_id, delay=delay, reason=reason, payload=payload, from_step=normalize_name(from_step)
+        )
 
     async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
         """Replay a run for its handle, and return the ID of the new run."""
@@ -511,7 +513,7 @@ class Runs:
             changes["tracestate"] = with_member(
                 original.tracestate, Member("link", {"replay_of": original.traceparent})
             )
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         if delay is not None:
             changes |= {"delay": seconds(delay, "delay"), "run_at": None}
         if payload is not None:
@@ -556,7 +558,7 @@ class Runs:
                 call the method again to finish.
         """
         seconds(0.0 if delay is None else delay, "delay")
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         plan = exclude_replayed(build_plan(options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
 
         async def replay_one(run: Run) -> ItemResult:
@@ -611,7 +613,7 @@ class Runs:
             StoreUnavailable: The store is unavailable. Changes made so far are kept, so
                 call the method again to finish.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
         plan = exclude_replayed(build_plan(options, possible=REOPENABLE, default=REOPENABLE))
         return await self._retry_planned(plan, reason)
 
@@ -694,7 +696,8 @@ class Runs:
             InvalidOption: An argument is invalid, or the run has no step `from_step`.
             PolicyDenied: The policy denies the `retry` action.
         """
-        check_strings(reason=reason)
+        reason = check_string(reason, "reason")
+        from_step = normalize_name(from_step)
         if force and from_step is None:
             raise InvalidOption("A forced retry requires the step to restart from. Pass from_step, or --from-step.")
         await self._check_allowed("retry", run_id)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from actorjobs._admin.context import AdminContext
-from actorjobs._admin.filters import check_strings
+from actorjobs._admin.filters import check_string
 from actorjobs._admin.runs import Runs
 from actorjobs._engine.dispatch import prepare_envelope
 from actorjobs._jobs.declare.schedule import Schedule, schedule_meta
@@ -119,6 +119,7 @@ class Schedules:
             UnknownSchedule: The schedule does not exist.
             PolicyDenied: The policy denies the `read` action.
         """
+        name = check_string(name, "name")
         schedule = await self._store.schedules.get(name)
         await self._guard.require_on("read", schedule)
         return schedule
@@ -138,7 +139,8 @@ class Schedules:
             InvalidOption: `reason` is not a string.
             PolicyDenied: The policy denies the `pause` action.
         """
-        check_strings(reason=reason)
+        name = check_string(name, "name")
+        reason = check_string(reason, "reason")
         await self._guard.require_on("pause", await self._store.schedules.get(name))
         paused = await self._store.schedules.pause(name, reason)
         await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
@@ -157,6 +159,7 @@ class Schedules:
             UnknownSchedule: The schedule does not exist.
             PolicyDenied: The policy denies the `pause` action.
         """
+        name = check_string(name, "name")
         await self._guard.require_on("pause", await self._store.schedules.get(name))
         resumed = await self._store.schedules.resume(name)
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
@@ -175,6 +178,7 @@ class Schedules:
             InvalidOption: The schedule was declared in code, and `force` is not set.
             PolicyDenied: The policy denies the `delete` action.
         """
+        name = check_string(name, "name")
         schedule = await self._store.schedules.get(name)
         await self._guard.require_on("delete", schedule)
         if schedule.is_declared and not force:
@@ -201,6 +205,7 @@ class Schedules:
             UnknownSchedule: The schedule does not exist.
             PolicyDenied: The policy denies the `enqueue` action.
         """
+        name = check_string(name, "name")
         envelope = await self._store.schedules.envelope(name)
         meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
         accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import cached_property
@@ -22,13 +22,15 @@ from typing import Any, NoReturn, TypeAlias, TypeVar
 import orjson
 from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic.errors import PydanticInvalidForJsonSchema
-from pydantic_core import PydanticSerializationError
+from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaValidator
 
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
+from actorjobs._codec.iterables import ConsumedIterator, materialize, with_lists
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
-from actorjobs._codec.secret_fields import no_repr_fields, secret_fields
+from actorjobs._codec.secret_fields import no_repr_fields, secret_fields, walk_types
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE
 from actorjobs._codec.validation_errors import explain
+from actorjobs._compat.pydantic import compile_schema
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid
 
 T = TypeVar("T")
@@ -52,7 +54,11 @@ def encode(value: object, *, what: str = "payload", limit: int = MAX_SIZE, error
     try:
         raw = orjson.dumps(value, default=_write_model)
     except (TypeError, ValueError, RecursionError):
-        _reject(value, what, error)
+        _reject_invalid(value, what, error)
+        try:  # All keys are strings, but orjson needs this option for subclasses such as `StrEnum`.
+            raw = orjson.dumps(value, default=_write_model, option=orjson.OPT_NON_STR_KEYS)
+        except (TypeError, ValueError, RecursionError):
+            _reject(value, what, error)
     _check(raw, value, what=what, limit=limit, error=error)
     return raw.decode()
 
@@ -193,6 +199,7 @@ def _parse_exact_int(digits: str) -> int:
     return int(digits)
 
 
+_USE_ITERABLE = "Declare a list or an Iterable instead."
 _SUSPECT_MARKERS = (b"null", b"\\u0000", b"***")
 """Byte sequences that may indicate NaN, a NUL character, or a redacted secret."""
 
@@ -230,7 +237,14 @@ class TypeCodec:
         adapter = _build_adapter(annotation, what)
         self._dump = adapter.serializer.to_python
         self._validator = adapter.validator
-        self._may_change = RoundTripRisk(adapter.core_schema)
+        schema = with_lists(adapter.core_schema)
+        self._has_iterables = schema != adapter.core_schema
+        if self._has_iterables:
+            if any(kind is Generator for kind, _, _ in walk_types(annotation)):
+                raise InvalidOption(f"The type declared for {what} cannot contain a Generator. {_USE_ITERABLE}")
+            self._dump = compile_schema(SchemaSerializer, schema).to_python
+            self._validator = compile_schema(SchemaValidator, schema)
+        self._may_change = RoundTripRisk(schema)
         self._allow_untyped = allow_untyped and self._may_change.has_untyped_parts
         self._secret_names = _secret_names(adapter, what)
         """The names of secret fields at any depth, or `""` for a secret root value."""
@@ -255,6 +269,8 @@ class TypeCodec:
             written = orjson.loads(text)
             self._check_unchanged(value, written)
             return written, text
+        if self._has_iterables:
+            value = self._materialize(value)
         try:
             written = self._dump(value, mode="json", by_alias=False, round_trip=True, warnings=False)
             raw = orjson.dumps(written)
@@ -273,6 +289,17 @@ class TypeCodec:
         if self._may_change:
             self._check_unchanged(value, received)
         return written, raw.decode()
+
+    def _materialize(self, value: object) -> Any:
+        try:
+            return materialize(value)
+        except ConsumedIterator:
+            raise self._error(
+                f"{self._what} has an Iterable field that was already read, and Pydantic does not keep its items. "
+                "Declare the field as a list."
+            ) from None
+        except Exception as failure:  # Pydantic validates each item as it is read.
+            raise self._validation_error(failure) from None
 
     def encode_text(self, value: object) -> str:
         """Serialize a value that `conform` has returned, and return only its JSON text."""
@@ -312,6 +339,8 @@ class TypeCodec:
         Returns:
             The JSON text of each value.
         """
+        if self._has_iterables:
+            return encode_each(lambda value: self.encode(value)[1], values)
         with suppress(Exception):  # The fallback below raises the error again, with the index of the invalid value.
             written = self._list_adapter.serializer.to_python(
                 values, mode="json", by_alias=False, round_trip=True, warnings=False
@@ -337,9 +366,11 @@ class TypeCodec:
     def decode(self, text: str | bytes, *, by_alias: bool | None = False, by_name: bool | None = True) -> Any:
         """Deserialize and validate JSON text that `encode` produced."""
         try:
-            return self._validator.validate_json(text, by_alias=by_alias, by_name=by_name)
+            value = self._validator.validate_json(text, by_alias=by_alias, by_name=by_name)
         except Exception as failure:  # Validators are user code and may raise anything.
             raise self._validation_error(failure) from None
+        # A model with a custom `__init__` runs its own validator.
+        return self._materialize(value) if self._has_iterables else value
 
     def conform(self, value: object) -> Any:
         """Validate a Python value, coercing it to the type by Pydantic's rules."""
@@ -383,6 +414,8 @@ def _explain_schema_error(failure: Exception) -> str:
     unsupported = re.search(r"schema for (?:<class ')?(.+?)(?:'>)?\. Set `arbitrary_types_allowed", reason)
     if unsupported is None:
         return reason
+    if re.match(r"(typing|collections\.abc)\.(Iterator|Collection)\b", unsupported[1]):
+        return f"{unsupported[1]} is not supported. {_USE_ITERABLE}"
     return (
         f"{unsupported[1]} is not supported. For an ORM object, pass its ID instead, as in `user_id: int`, and load "
         "the object where you need it. For other data, use a Pydantic model or a dataclass."

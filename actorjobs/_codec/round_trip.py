@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, cast
@@ -12,6 +13,8 @@ import orjson
 from pydantic import BaseModel, TypeAdapter
 
 from actorjobs._codec.invalid_values import InvalidValue, Path
+from actorjobs._codec.iterables import materialize
+from actorjobs._codec.secret_fields import get_hints, walk_types
 
 _LOSSLESS = frozenset(
     """
@@ -97,10 +100,18 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
             return _find_record_change(sent, received, path) if _is_record(sent) else None
         return InvalidValue(path, _explain(sent, received)) if _can_compare(sent) else None
     for key, before, after in pairs:
-        change = find_change(before, after, allow_untyped=allow_untyped, path=(*path, key))
+        expected = list(before) if _is_listed(sent, key, before, after) else before
+        change = find_change(expected, after, allow_untyped=allow_untyped, path=(*path, key))
         if change is not None:
             return change
     return None
+
+
+def _is_listed(record: object, name: str, before: object, after: object) -> bool:
+    """Return `True` if a dataclass's `Iterable` field holds a set or a deque."""
+    if type(after) is not list or not isinstance(before, set | frozenset | deque):
+        return False
+    return any(kind is Iterable for kind, _, _ in walk_types(get_hints(type(record)).get(name)))
 
 
 def _find_record_change(sent: object, data: object, path: Path) -> InvalidValue | None:
@@ -108,6 +119,7 @@ def _find_record_change(sent: object, data: object, path: Path) -> InvalidValue 
     record: Any = type(sent)
     try:
         received = _get_adapter(record).validate_json(orjson.dumps(data), by_alias=False, by_name=True)
+        materialize(received)
     except Exception:  # The reader will get the same error, or use the plain JSON.
         return None
     return find_change(sent, received, allow_untyped=True, path=path) if _is_record(received) else None

@@ -64,9 +64,8 @@ def _get_serializer(serialization: Any) -> Any:
     return cast("Mapping[str, Any]", serialization).get("function") if isinstance(serialization, Mapping) else None
 
 
-def no_repr_fields(annotation: Any) -> set[str]:
-    """Return the names of all fields with `repr=False` in a type, at any depth."""
-    names: set[str] = set()
+def walk_types(annotation: Any) -> Iterator[tuple[Any, Mapping[str, FieldInfo], Mapping[str, Any]]]:
+    """Yield each type in an annotation, at any depth, with its fields and type hints."""
     seen: list[Any] = []
     types = [annotation]
     for current in map(resolve_alias, types):  # The list grows as nested types are discovered.
@@ -74,14 +73,21 @@ def no_repr_fields(annotation: Any) -> set[str]:
             continue
         seen.append(current)
         fields = get_fields(current)
-        hints = _get_hints(current)
+        hints = get_hints(current)
+        yield current, fields, hints
+        types += [info.annotation for info in fields.values()]
+        types += (get_origin(current), *get_args(current), *hints.values())
+
+
+def no_repr_fields(annotation: Any) -> set[str]:
+    """Return the names of all fields with `repr=False` in a type, at any depth."""
+    names: set[str] = set()
+    for _, fields, hints in walk_types(annotation):
         no_repr = [(name, info) for name, info in fields.items() if not info.repr]
         no_repr += [
             (name, marker) for name, hint in hints.items() for marker in _find_metadata(hint) if _is_no_repr(marker)
         ]
         names |= {name for field, info in no_repr for name in (field, info.alias) if name}
-        types += [info.annotation for info in fields.values()]
-        types += (get_origin(current), *get_args(current), *hints.values())
     return names
 
 
@@ -107,7 +113,7 @@ def get_fields(kind: Any) -> Mapping[str, FieldInfo]:
     return cast("Mapping[str, FieldInfo]", getattr(kind, "__pydantic_fields__", {}))
 
 
-def _get_hints(kind: Any) -> Mapping[str, Any]:
+def get_hints(kind: Any) -> Mapping[str, Any]:
     """Return the type hints of a dataclass or `TypedDict`.
 
     Pydantic drops `Field(repr=False)` from these hints, so they are read directly.

@@ -40,6 +40,7 @@ from actorjobs._jobs.options.limits import (
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.versions.payloads import decode_known
 from actorjobs._model.run import Envelope
+from actorjobs._support.validation import normalize_name
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.limits")
@@ -151,7 +152,7 @@ class Partitions:
         self._jobs = jobs
         self._queues = queues
         self._weights = {
-            (name, _format_value(str(value) or None)): weight
+            (name, _format_value(str(normalize_name(value)) or None)): weight
             for name, queue in queues.items()
             for value, weight in queue.weights.items()
         }
@@ -544,7 +545,9 @@ def _format_value(value: object) -> str:
     """Format a value for a partition key, hashing it if it is long or unprintable."""
     if value is None:
         return ""
-    text = value if isinstance(value, str) else orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
+    text = (
+        normalize_name(value) if isinstance(value, str) else orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
+    )
     return text if len(text) <= MAX_VALUE_LENGTH and text.isprintable() and text else digest_value(text)
 
 

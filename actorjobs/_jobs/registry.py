@@ -19,6 +19,7 @@ from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.run import Envelope
 from actorjobs._support.text import did_you_mean
+from actorjobs._support.validation import normalize_name
 from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
 
 
@@ -38,7 +39,7 @@ class Registry:
         """Definitions by job name. A missing key raises `UnknownJob`."""
         self.subscribers: dict[str, dict[str, str]] = {}
         """The name of the job that receives a foreign message, by routing key and queue."""
-        self._declared = {name: _to_queue(name, value) for name, value in queues.items()}
+        self._declared = {check_queue_name(name): _to_queue(value) for name, value in queues.items()}
         self.queue_names: Mapping[str, None] = dict.fromkeys(self._declared)
         """The names of the declared queues and of the queues of registered jobs."""
         self.partitions = Partitions(self.jobs, self.queues)
@@ -164,6 +165,7 @@ class Registry:
         queues = self.queues
         if only is None:
             return queues
+        only = {normalize_name(name): concurrency for name, concurrency in only.items()}
         for name in only:
             self.check_queue(name)
         return {
@@ -218,8 +220,7 @@ def _apply_isolation(job: Definition, queue: Queue) -> Definition:
     return replace(job, isolation=queue.process)
 
 
-def _to_queue(name: str, value: int | Queue) -> Queue:
-    check_queue_name(name)
+def _to_queue(value: int | Queue) -> Queue:
     return value if isinstance(value, Queue) else Queue(concurrency=value)
 
 

@@ -16,7 +16,7 @@ import orjson
 
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
-from actorjobs._support.validation import normalize_tenant, set_fields
+from actorjobs._support.validation import normalize_name, normalize_tenant, set_fields
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
@@ -282,6 +282,7 @@ class RunKey:
     queue: str = "default"
 
     def __post_init__(self) -> None:
+        set_fields(self, job=normalize_name(self.job), key=normalize_name(self.key), queue=normalize_name(self.queue))
         if self.tenant is not None:
             set_fields(self, tenant=normalize_tenant(self.tenant))
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Literal, NamedTuple, TypeAlias, cast
 
 from actorjobs._support.lifetime import ExpiringVar
-from actorjobs._support.validation import check_choice
+from actorjobs._support.validation import check_choice, normalize_name
 from actorjobs.errors import InvalidOption, describe
 
 Via: TypeAlias = Literal["dashboard", "api", "cli", "code"]
@@ -61,5 +61,5 @@ def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
         raise InvalidOption(
             f"Expected the principal's name to be a non-empty string, such as 'ann@example.org', got {received}."
         )
-    with _principal.bind(Principal(name, check_choice(via, "via", Via))):
+    with _principal.bind(Principal(normalize_name(name), check_choice(via, "via", Via))):
         yield

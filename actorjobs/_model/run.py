@@ -16,7 +16,7 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_validato
 
 from actorjobs._support import platform
 from actorjobs._support.frozen import frozen
-from actorjobs._support.validation import normalize_tenant
+from actorjobs._support.validation import normalize_name, normalize_tenant
 
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that is blocked by its dependencies (see `After`)."""
@@ -550,7 +550,9 @@ class Envelope(BaseModel):
         Raises:
             InvalidOption: The tenant is not a string, an integer, or a UUID.
         """
-        if update and update.get("tenant") is not None:  # Pydantic does not run validators on a copy.
+        # Pydantic does not run validators on a copy.
+        update = update and {name: normalize_name(value) for name, value in update.items()}
+        if update and update.get("tenant") is not None:
             update = {**update, "tenant": normalize_tenant(update["tenant"])}
         return super().model_copy(update=update, deep=deep)
 
@@ -560,8 +562,12 @@ class Envelope(BaseModel):
         return None if tenant is None else normalize_tenant(tenant)
 
 
+REQUEST_FORMAT = "h"
+"""The first character of the `body_digest` of an HTTP request or a command."""
+
+
 class ReceivedEnvelope(Envelope):
-    """An envelope that was built from a job message."""
+    """An envelope that was built from a job message, an HTTP request, or a command."""
 
     body_digest: str = Field(exclude=True, repr=False)
     """A hash of the payload as it was sent. Its first character identifies the format."""

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 
 from actorjobs._model.cron import Cron
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_choice, set_fields
+from actorjobs._support.validation import check_choice, normalize_name, set_fields
 from actorjobs.errors import InvalidOption
 
 Misfire: TypeAlias = Literal["one", "all", "skip"]
@@ -86,8 +86,8 @@ class Timing:
             raise InvalidOption("tz= requires cron=. An every= interval measures elapsed time and has no time zone.")
         set_fields(
             self,
-            cron=cron,
-            tz=tz,
+            cron=normalize_name(cron),
+            tz=normalize_name(tz),
             every=None if every is None else seconds(every, "every", low=1),
             misfire=check_choice(misfire, "misfire", Misfire),
             overlap=check_choice(overlap, "overlap", Overlap),

@@ -19,7 +19,7 @@ from actorjobs._codec.encryption import Keys
 from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._engine.dispatch import check_envelope
 from actorjobs._imports import CLIENT_MODULES, WORKER_MODULES, preload
-from actorjobs._isolation.child_guard import forbid_runtime_in_child
+from actorjobs._isolation.child_guard import forbid_runtime_in_child, is_child
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch, Callbacks
@@ -29,6 +29,7 @@ from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     close_dispatcher,
     dispatching_through,
+    find_override,
     open_dispatcher,
     with_step_key,
     with_step_keys,
@@ -582,14 +583,29 @@ class Runtime(DispatchMixin, Dispatcher):
             PayloadInvalid: The payload does not match the job's payload type.
             InvalidOption: An option is invalid.
         """
-        return Dispatchable[Any, Any](self._registry.jobs[job]).envelope(payload, **options)
+        definition = self._registry.jobs[job]
+        definition.constructor_args("{}")  # A run that lacks a required argument could only be dead-lettered.
+        if payload in (None, []) and definition.payload.fields is not None:  # See `normalize_empty_payload`.
+            payload = {}
+        return Dispatchable[Any, Any](definition).envelope(payload, **options)
+
+    def _find_parent(self) -> Dispatcher | None:
+        """Return the worker's dispatcher if this is a child process's unopened copy of its runtime."""
+        parent = find_override() if self._opened is None and is_child() else None
+        if parent is None or isinstance(parent, Runtime) or not self.job_names:
+            return None
+        return parent if all(map(parent._has_job, self.job_names)) else None
 
     async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Run an envelope through dispatch middleware and the policy, and store it."""
+        if self._opened is None and (parent := self._find_parent()):
+            return await parent._accept(envelope, tx=tx)
         return await self._client.pipeline.accept(with_step_key(envelope), tx)
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically."""
+        if parent := self._find_parent():
+            return await parent._accept_many(envelopes, tx=tx)
         return await self._client.pipeline.accept_many(with_step_keys(envelopes), tx)
 
     # Administration and introspection
@@ -811,7 +827,7 @@ class Runtime(DispatchMixin, Dispatcher):
     @property
     def _handle_source(self) -> Dispatcher:
         """The dispatcher that has the runs that this runtime accepts for the calling code."""
-        return self
+        return self._find_parent() or self
 
     @property
     def _client(self) -> Client:

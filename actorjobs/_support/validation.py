@@ -15,10 +15,17 @@ from uuid import UUID
 from actorjobs._support.clock import is_between
 from actorjobs.errors import InvalidOption, describe
 
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 Tenant: TypeAlias = str | int | UUID
 """A tenant's name or ID. It is converted to a string, so `42` is the same as `"42"`."""
+
+
+def normalize_name(value: T) -> T:
+    """Convert a string subclass to a plain string, and return any other value unchanged."""
+    # F-strings and PyMySQL would write a `(str, Enum)` member as `Class.MEMBER`.
+    return cast("T", str.__str__(value)) if isinstance(value, str) else value
 
 
 def normalize_tenant(value: object, name: str = "tenant") -> str:
@@ -64,7 +71,7 @@ def check_choice(value: object, name: str, choices: Any) -> Any:
     if not isinstance(value, str) or value not in allowed:
         *others, last = map(repr, allowed)
         raise InvalidOption(f"Expected {name} to be {', '.join(others)} or {last}, got {describe(value)}.")
-    return value
+    return normalize_name(value)
 
 
 def check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from difflib import ndiff
-from typing import Any
+from typing import Any, cast
 
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+from actorjobs._codec import decode
+from actorjobs._codec.iterables import ConsumedIterator, materialize
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import definition_adapters
-from actorjobs._model.run import (
-    Accepted,
-    Envelope,
-)
+from actorjobs._jobs.options.spec import DISPATCH_CHECKS
+from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._model.retry import Retry
+from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.text import plural
-from actorjobs._support.validation import normalize_tenant
-from actorjobs.errors import (
-    InvalidOption,
-)
+from actorjobs._support.text import did_you_mean, plural
+from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.testing._dispatcher import BaseDispatcher
 
 
@@ -99,12 +102,12 @@ class RecordingDispatcher(BaseDispatcher):
 
         Args:
             job: The job or its name.
-            payload: The expected payload, as a Pydantic model or a JSON value. By
-                default, any payload matches.
+            payload: The expected payload, as a Pydantic model or a dict. It is
+                serialized as in a dispatch. By default, any payload matches.
             times: The exact number of matching dispatches. By default, at least one is
                 required.
             **options: Expected values of `Envelope` fields, such as `queue` or `delay`.
-                A `timedelta` is compared as seconds, and a `tenant` as a string.
+                They are converted as in a dispatch.
 
         Returns:
             The first matching dispatch, or a placeholder if `times` is 0.
@@ -112,15 +115,16 @@ class RecordingDispatcher(BaseDispatcher):
         Raises:
             AssertionError: The number of matching dispatches is wrong. If none match,
                 the message includes a diff against the job's last dispatch.
+            InvalidOption: An option is not an attribute of `Envelope`.
         """
-        if options.get("tenant") is not None:
-            options["tenant"] = normalize_tenant(options["tenant"])
-        matches = [dispatch for dispatch in self.of(job) if _matches(dispatch.envelope, payload, options)]
+        options = {name: _convert_option(name, value) for name, value in options.items()}
+        forms = [] if payload is None else _serialize(job, payload)
+        matches = [dispatch for dispatch in self.of(job) if _matches(dispatch.envelope, forms, options)]
         expected = f"{_job_name(job)!r}" + (f" with {payload!r}" if payload is not None else "")
         expected += f" and {options!r}" if options else ""
         if (times is not None and len(matches) != times) or (times is None and not matches):
             count = "at least once" if times is None else plural(times, "time")
-            diff = _format_diff(self.of(job)[-1].envelope, payload, options) if not matches and self.of(job) else ""
+            diff = _format_diff(self.of(job)[-1].envelope, forms, options) if not matches and self.of(job) else ""
             recorded = ", ".join(f"{dispatch.job} {dispatch.payload!r}" for dispatch in self.dispatches) or "none"
             raise AssertionError(
                 f"Expected {expected} to be dispatched {count}, got {len(matches)}. "
@@ -169,18 +173,44 @@ def _job_name(job: Any) -> str:
     return name
 
 
-def _matches(envelope: Envelope, payload: Any, options: dict[str, Any]) -> bool:
-    expected = _to_json(payload)
-    return (expected is None or envelope.payload == expected) and all(
-        getattr(envelope, name, None) == (value.total_seconds() if isinstance(value, timedelta) else value)
-        for name, value in options.items()
-    )
+def _serialize(job: Any, payload: Any) -> list[Any]:
+    """Return the payload as plain JSON and, if the job accepts it, as a dispatch stores it."""
+    with suppress(ConsumedIterator):
+        payload = materialize(payload)
+    forms = [_to_json(payload)]
+    # A job's name has no schema, and a payload with `mock.ANY` is not valid.
+    with suppress(InvalidOption, PayloadInvalid):
+        schema = (getattr(job, "_signature", None) or get_definition(job)).payload
+        if isinstance(schema, ParametersPayload):
+            forms.append(decode(schema.bind_many([payload])[0]))
+        elif not isinstance(payload, BaseModel):
+            forms.append(schema.encode(forms[0]))
+    return forms
 
 
-def _format_diff(envelope: Envelope, payload: Any, options: dict[str, Any]) -> str:
+def _convert_option(name: str, value: Any) -> Any:
+    if not hasattr(_PLACEHOLDER, name):
+        raise InvalidOption(f"Expected a field of Envelope, got {name!r}.{did_you_mean(name, Envelope.model_fields)}")
+    with suppress(KeyError, InvalidOption):  # The value may be in its stored form already, or `mock.ANY`.
+        value = DISPATCH_CHECKS[name](value, name)
+    return value.to_json() if isinstance(value, Retry) else value
+
+
+def _read_options(envelope: Envelope, expected: dict[str, Any]) -> dict[str, Any]:
+    actual = {name: getattr(envelope, name) for name in expected}
+    if envelope.unique and isinstance(expected.get("unique"), Unique):
+        actual["unique"] = Unique.from_json(envelope.unique)
+    return actual
+
+
+def _matches(envelope: Envelope, forms: list[Any], options: dict[str, Any]) -> bool:
+    return (not forms or envelope.payload in forms) and _read_options(envelope, options) == options
+
+
+def _format_diff(envelope: Envelope, forms: list[Any], options: dict[str, Any]) -> str:
     """Return a line diff between the expected values and the envelope."""
-    expected_fields = options if payload is None else {"payload": _to_json(payload), **options}
-    actual_fields = {name: getattr(envelope, name, None) for name in expected_fields}
+    expected_fields = {"payload": forms[-1], **options} if forms else options
+    actual_fields = _read_options(envelope, expected_fields)
     expected, dispatched = (
         json.dumps(side, indent=2, default=str).splitlines() for side in (expected_fields, actual_fields)
     )
@@ -188,5 +218,12 @@ def _format_diff(envelope: Envelope, payload: Any, options: dict[str, Any]) -> s
     return "\nThe job's last dispatch differs (- expected, + dispatched):\n" + "\n".join(lines)
 
 
-def _to_json(payload: Any) -> Any:
-    return payload.model_dump(mode="json") if hasattr(payload, "model_dump") else payload
+def _to_json(value: Any) -> Any:
+    """Convert a value to JSON, keeping matchers such as `mock.ANY`."""
+    if isinstance(value, BaseModel):
+        return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
+    with suppress(ValueError):
+        return to_jsonable_python(value, by_alias=False, round_trip=True)
+    if isinstance(value, dict):
+        return {key: _to_json(item) for key, item in cast("dict[str, Any]", value).items()}
+    return list(map(_to_json, cast("list[Any]", value))) if isinstance(value, list | tuple) else value

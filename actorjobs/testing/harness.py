@@ -9,11 +9,13 @@ import asyncio
 from collections.abc import Generator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
 from uuid import uuid4
 
+from actorjobs._admin.filters import to_utc
 from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.internals import get_store
@@ -48,7 +50,9 @@ class JobHarness:
         ```
     """
 
-    def __init__(self, *jobs: Any, store: str, namespace: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, *jobs: Any, store: str, namespace: str | None = None, start: datetime | None = None, **options: Any
+    ) -> None:
         """Create a harness without opening its runtime.
 
         Args:
@@ -57,21 +61,22 @@ class JobHarness:
             store: The database URL. For `tx=` and `complete_in`, this must be the
                 database that your sessions use.
             namespace: The namespace. Defaults to a random name.
+            start: The clock's initial time, with a time zone. Defaults to the current time.
             **options: Other `Runtime` arguments, except `clock` and `broker`. With your
                 own runtime, only `context` can be replaced.
 
         Raises:
             InvalidOption: An argument is invalid.
         """
-        self.clock = VirtualClock()
+        self.clock = VirtualClock(to_utc("start", start) or datetime.now(UTC))
         context = options.pop("context", None)
         settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
         if not any(isinstance(job, Runtime) for job in jobs):
             self.runtime = Runtime(store=store, jobs=jobs, **options)
         elif len(jobs) > 1 or options:
             raise InvalidOption(
-                "Expected a runtime alone, with at most store=, namespace=, and context=, got more arguments. "
-                "Pass other jobs and options to the runtime itself."
+                "Expected a runtime alone, with at most store=, namespace=, start=, and context=, got more "
+                "arguments. Pass other jobs and options to the runtime itself."
             )
         else:
             self.runtime = next(iter(jobs))

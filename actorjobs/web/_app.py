@@ -323,6 +323,7 @@ class Dashboard:
                 if request.method in SAFE_METHODS and endpoint.requires_view:
                     require(ctx.user, "view")
                 require_path(ctx.user, endpoint.path)
+                api.check_query(ctx, endpoint)
                 with acting_as(ctx.user.name, via="api"):
                     return api.json_response(await endpoint.handler(ctx))
             except ActorJobsError as error:

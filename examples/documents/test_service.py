@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
 
 import httpx
 import pytest
@@ -16,7 +17,9 @@ ACME = {"x-tenant": "acme"}
 @pytest.fixture
 async def jobs(job_harness: Callable[..., JobHarness]) -> AsyncIterator[JobHarness]:
     async with (
-        job_harness(runtime, store=os.environ["ACTORJOBS_STORE_URL"]) as harness,
+        job_harness(
+            runtime, store=os.environ["ACTORJOBS_STORE_URL"], start=datetime(2030, 1, 1, tzinfo=UTC)
+        ) as harness,
         app.router.lifespan_context(app),
     ):
         yield harness

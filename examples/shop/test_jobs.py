@@ -1,5 +1,6 @@
 # shop/test_jobs.py
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -17,7 +18,8 @@ async def shop(job_harness):
     async def services():
         yield lambda: AsyncSession(jobs.runtime.store.engine)
 
-    async with job_harness(charge, report_sales, refund, schedules=[nightly], context=services) as jobs:
+    start = datetime(2030, 1, 1, tzinfo=UTC)
+    async with job_harness(charge, report_sales, refund, schedules=[nightly], context=services, start=start) as jobs:
         async with jobs.runtime.store.engine.begin() as connection:
             await connection.run_sync(Base.metadata.create_all)
         yield jobs

@@ -68,7 +68,7 @@ async def report(run_id: str) -> Report:
 async def run_to_completion(url: str, handler: Callable[..., Any], *others: Any, **options: Any) -> Report:
     """Run the handler as a job and advance the clock by five days."""
     job = define(handler, **options)
-    async with JobHarness(job, *others, store=url, namespace="default") as harness:
+    async with JobHarness(job, *others, store=url, namespace="default", start=aj.VirtualClock().now()) as harness:
         handle = await job.dispatch()
         await harness.advance(days=5)
         return await report(handle.id)

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any, Protocol
+from unittest.mock import ANY
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel
@@ -179,3 +182,19 @@ async def test_failed_assertion_shows_a_diff() -> None:
             recorded.assert_dispatched(send, Mail(to="ada", title="hello"), delay=5)
     lines = [" ".join(line.split()) for line in str(caught.value).splitlines()]
     assert {'- "title": "hello"', '+ "title": "welcome"', '"to": "ada",'} <= set(lines)
+
+
+def test_expected_values_are_serialized_as_in_a_dispatch() -> None:
+    @aj.job("receipt")
+    def receipt(order: UUID, total: Decimal, copies: int = 1) -> None: ...
+
+    order = UUID(int=1)
+    options = {"tags": ["a"], "retry": aj.Retry(2), "unique": aj.Unique(), "meta": {"order": order}}
+    with RecordingDispatcher() as recorded:
+        receipt.options(**options).dispatch_sync(order, 5)
+    recorded.assert_dispatched(receipt, {"order": order, "total": 5}, times=1, **options)
+    recorded.assert_dispatched(receipt, {"order": order, "total": ANY, "copies": 1}, queue=ANY)
+    recorded.assert_dispatched("receipt", {"order": order, "total": Decimal(5), "copies": 1})
+    recorded.assert_dispatched(receipt, {"order": order, "total": 6}, times=0)
+    with pytest.raises(aj.InvalidOption, match="Did you mean 'queue'"):
+        recorded.assert_dispatched(receipt, times=0, qeue="default")

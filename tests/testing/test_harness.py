@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 from fastapi import FastAPI
@@ -92,3 +93,11 @@ async def test_dispatch_in_a_rollback_fixture_is_reported(postgres_url: str) -> 
         await session.commit()
         with pytest.raises(aj.InvalidOption, match="bound to a transaction that the test rolls back"):
             await harness.drain()
+
+
+def test_clock_starts_now_or_at_the_given_time() -> None:
+    assert datetime.now(UTC) <= JobHarness(echo, store="sqlite://").clock.now() <= datetime.now(UTC)
+    start = datetime.fromisoformat("2030-01-01T01:00+01:00")
+    assert str(JobHarness(echo, store="sqlite://", start=start).clock.now()) == "2030-01-01 00:00:00+00:00"
+    with pytest.raises(aj.InvalidOption, match="time zone"):
+        JobHarness(echo, store="sqlite://", start=start.replace(tzinfo=None))

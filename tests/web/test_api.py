@@ -150,6 +150,9 @@ async def test_limit_can_be_set_and_cleared(shop: Shop) -> None:
     ("method", "path", "body", "status"),
     [
         ("GET", "/runs/nonsense", None, 404),
+        ("GET", "/runs?state=queued", None, 422),
+        ("GET", "/runs?q=a&q=b", None, 422),
+        ("GET", "/queues?name=mail", None, 422),
         ("GET", "/runs?limit=0", None, 422),
         ("GET", "/runs?q=since:soon", None, 422),
         ("GET", "/operations/99", None, 404),

@@ -476,3 +476,12 @@ def hold_and_fail(ctx: aj.JobContext) -> list[bool]:
 @aj.job("isolated:environment", isolation=aj.Process(recycle_after=1))
 def environment() -> list[str | None]:
     return [os.environ.get("TEST_REMOVED"), os.environ.get("TEST_ADDED"), os.getcwd()]
+
+
+@aj.job("iso:through-runtime", isolation="process", retry=ONCE)
+async def through_runtime() -> list[str]:
+    handles = [await app_runtime.dispatch(echo, "one"), *await app_runtime.dispatch_many([echo.envelope("many")])]
+    return [(await handle.run()).job for handle in handles]
+
+
+app_runtime = aj.Runtime(jobs=[through_runtime, echo])

@@ -232,6 +232,13 @@ async def test_child_can_open_a_client_but_not_pools(make_runtime: MakeRuntime) 
 
 
 @pytest.mark.long
+async def test_child_dispatches_through_the_application_runtime(runs_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", runs_url)
+    async with jobs.app_runtime:
+        assert await (await jobs.through_runtime.dispatch()).result(timeout=60) == [jobs.echo.name] * 2
+
+
+@pytest.mark.long
 async def test_leftover_task_cannot_use_a_later_context(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.leave_task, jobs.collect_task, jobs.echo) as runtime:
         await (await jobs.leave_task.dispatch(str(tmp_path / "errors"))).result(timeout=60)

@@ -14,6 +14,7 @@ import typer
 
 from actorjobs import _codec as codec
 from actorjobs._admin.context import RunSync
+from actorjobs._admin.operators.dispatch import with_request_digest
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
@@ -52,7 +53,7 @@ def dispatch(
     as_json: JsonOption = False,
 ) -> None:
     """Dispatch a run of a job, or one run per line of a file."""
-    if (payload is None) == (file is None):
+    if payload is not None and file is not None:
         raise InvalidOption("Specify either a JSON payload or --file with one payload per line.")
     if file is not None and key is not None:
         raise InvalidOption("--key applies to a single run and cannot be used with --file.")
@@ -64,12 +65,13 @@ def dispatch(
         seconds(timeout, "--timeout")
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
     overrides = {option: value for option, value in options.items() if value is not None}
+    value = None if payload is None else codec.parse(payload)
     runtime = load_app(app_name)
     with closing(configure(service_name=get_service_name(app_name))), acting_as(system_user(), via="cli"):
         if wait:
-            _dispatch_and_wait(runtime, name, codec.parse(payload or ""), overrides, timeout, as_json)
+            _dispatch_and_wait(runtime, name, value, overrides, timeout, as_json)
         elif file is None:
-            _dispatch_one(runtime, name, codec.parse(payload or ""), overrides, as_json)
+            _dispatch_one(runtime, name, value, overrides, as_json)
         else:
             _dispatch_file(runtime, name, file, overrides, as_json)
 
@@ -87,7 +89,8 @@ async def _dispatch(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence
 
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
     with _open_client(runtime) as run_sync:
-        [accepted] = run_sync(partial(_dispatch, runtime, [runtime.envelope(name, payload, **options)]))
+        envelope = with_request_digest(runtime.envelope(name, payload, **options), payload)
+        [accepted] = run_sync(partial(_dispatch, runtime, [envelope]))
     with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
         text = f"run {accepted.id}" + (" (existing)" if accepted.existing else "")
         print_result({"id": accepted.id, "existing": accepted.existing}, text, as_json)
@@ -98,7 +101,8 @@ def _dispatch_and_wait(
 ) -> None:
     """Dispatch a run and print its redacted result, or raise the reason why it has none."""
     with _open_client(runtime) as run_sync:
-        [handle] = run_sync(partial(_dispatch, runtime, [runtime.envelope(name, payload, **options)]))
+        envelope = with_request_digest(runtime.envelope(name, payload, **options), payload)
+        [handle] = run_sync(partial(_dispatch, runtime, [envelope]))
         if not as_json:
             print_error(f"Waiting for run {handle.id}" + (" (existing)." if handle.existing else "."))
         run, error = run_sync(partial(_wait, runtime, handle, timeout))

@@ -83,7 +83,8 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
             InvalidOption: A name, `version`, or `max_size` is invalid, or `payload` is
                 not a Pydantic model.
         """
-        with prefix_errors(check_job_name(name)):
+        name = check_job_name(name)
+        with prefix_errors(name):
             if not is_payload(payload):
                 raise InvalidOption(
                     "The payload of a JobRef must be a Pydantic model. Use a RootModel for other types."

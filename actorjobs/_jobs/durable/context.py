@@ -324,7 +324,7 @@ class DurableContext(JobContext[C]):
 
     def _qualify(self, name: str, operation: str = "") -> str:
         """Validate a name, and add the operation and the prefix of `scope`."""
-        check_text(name, "the name", MAX_NAME_LENGTH)
+        name = check_text(name, "the name", MAX_NAME_LENGTH)
         journal, prefix = _prefix.get()
         if journal is not self._journal:
             prefix = ""
@@ -783,7 +783,7 @@ class DurableContext(JobContext[C]):
                 )
 
     def _message_source(self, name: str, kind: Any) -> MessageSource:
-        check_text(name, "the message name", MAX_MESSAGE_NAME_LENGTH)
+        name = check_text(name, "the message name", MAX_MESSAGE_NAME_LENGTH)
         definition = self._journal.options.definition
         declared: Mapping[str, TypeCodec] = {} if definition is None else definition.messages
         if declared and name not in declared:

@@ -13,7 +13,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final, Literal, TypeAlias, cast
 
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_choice, check_integer, set_fields
+from actorjobs._support.validation import check_choice, check_integer, normalize_name, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 By: TypeAlias = str | tuple[str, ...] | Callable[[Any], object]
@@ -68,7 +68,7 @@ class Limit:
     def _set_key(self, key: str | None, by: By | None) -> None:
         by = None if by is None else check_by(by)
         default_name = "/".join(field_names(by)) or getattr(by, "__name__", "")
-        key_name = default_name if key is None else key
+        key_name = default_name if key is None else normalize_name(key)
         is_valid = isinstance(cast("object", key_name), str) and _KEY.fullmatch(key_name)
         if not is_valid and (by is not None or key is not None):
             hint = " A lambda has no name, so it needs an explicit key." if key_name == "<lambda>" else ""
@@ -92,7 +92,7 @@ def check_by(value: object, name: str = "by") -> By:
     is_list = isinstance(value, list | tuple)
     names = tuple(cast("Iterable[object]", value)) if is_list else (value,)
     if callable(value) or (names and all(isinstance(field, str) and field for field in names)):
-        return cast("By", names) if is_list else cast("By", value)
+        return cast("By", tuple(map(normalize_name, names)) if is_list else normalize_name(value))
     raise InvalidOption(f"{name}= must be a field name, 'tenant', a tuple of names, or a function of the payload.")
 
 
@@ -100,7 +100,7 @@ def check_setting(key: object) -> str:
     """Validate the target of an override: a limit key, or the name of a limit."""
     name, has_value, value = key.partition("=") if isinstance(key, str) else ("", "", "")
     if _KEY.fullmatch(name) and bool(has_value) == bool(value):
-        return cast("str", key)
+        return cast("str", normalize_name(key))
     raise InvalidOption(
         "Expected a limit key as shown by `limits list`, such as crm-api, customer_id=42, customer_id, or tenant=acme."
     )

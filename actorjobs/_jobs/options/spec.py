@@ -24,7 +24,7 @@ from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction, check_transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean
-from actorjobs._support.validation import Tenant, check_choice, check_integer, normalize_tenant
+from actorjobs._support.validation import Tenant, check_choice, check_integer, normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
 
 DEFAULT_QUEUE: Final = "default"
@@ -109,7 +109,7 @@ def check_version(value: object, name: str = "version") -> int:
 
 def _check_name(value: object, kind: str, pattern: re.Pattern[str], allowed: str, example: str) -> str:
     if isinstance(value, str) and pattern.fullmatch(value):
-        return value
+        return normalize_name(value)
     received = ascii(value[:40]) if isinstance(value, str) else describe(value)
     raise InvalidOption(
         f"A {kind} must start with a-z or 0-9 and contain only {allowed}, as in {example!r}. Got {received}."
@@ -135,7 +135,7 @@ def check_text(value: object, name: str, max_length: int) -> str:
         raise InvalidOption(f"Expected {name} to have 1 to {max_length} characters, got {len(value)}.")
     if not value.isprintable() and _UNPRINTABLE.search(value):
         raise InvalidOption(f"Expected {name} to contain no control characters, line separators, or lone surrogates.")
-    return value
+    return normalize_name(value)
 
 
 def _check_retry(value: object, name: str) -> Retry:
@@ -149,7 +149,7 @@ def _check_tags(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple | set | frozenset):
         raise InvalidOption(f"{name} must be a list of strings, as in tags=['signup'], got {describe(value)}.")
     items = cast("Iterable[object]", value)
-    ordered = sorted(items, key=str) if isinstance(value, set | frozenset) else items
+    ordered = sorted(map(normalize_name, items), key=str) if isinstance(value, set | frozenset) else items
     tags = tuple(dict.fromkeys(check_text(tag, "a tag", max_length=64) for tag in ordered))
     if len(tags) > _MAX_TAGS:
         raise InvalidOption(f"A run can have at most {_MAX_TAGS} tags, got {len(tags)}.")
@@ -205,7 +205,7 @@ def _check_routing_keys(value: object, name: str) -> tuple[str, ...]:
             raise InvalidOption(f"Expected each item of {name} to be a non-empty string, got {describe(key)}.")
         if {"*", "#"}.intersection(key.split(".")):
             raise InvalidOption(f"Expected exact names in {name}, got the pattern {key!r}. List each routing key.")
-        keys.append(key)
+        keys.append(normalize_name(key))
     return tuple(keys)
 
 
@@ -226,7 +226,7 @@ def _check_messages(value: object, name: str) -> Mapping[str, codec.TypeCodec]:
         isinstance(message, str) for message in cast("Iterable[object]", value)
     ):
         raise InvalidOption(f"{name} must map message names to types, as in messages={{'approval': Approval}}.")
-    types = cast("Mapping[str, object]", value)
+    types = {normalize_name(message): kind for message, kind in cast("Mapping[str, object]", value).items()}
     return {
         message: codec.TypeCodec(kind, what=f"message {message}", limit=codec.LIMITS.result)
         for message, kind in types.items()

@@ -16,7 +16,7 @@ import orjson
 from actorjobs._codec import decode, encode
 from actorjobs._model.run import Envelope
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_choice, check_fields, set_fields
+from actorjobs._support.validation import check_choice, check_fields, normalize_name, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 While: TypeAlias = Literal["active", "queued"]
@@ -235,7 +235,7 @@ def check_unique(value: object, name: str) -> Unique | None:
 def _check_by(by: Iterable[str]) -> tuple[str, ...]:
     if isinstance(by, str) or not isinstance(by, list | tuple | set | frozenset):
         raise InvalidOption(f"by must be a list of field names, as in by=('email',), got {describe(by)}.")
-    names = tuple(cast("Iterable[object]", by))
+    names = tuple(map(normalize_name, cast("Iterable[object]", by)))
     if not 1 <= len(names) <= _MAX_FIELDS or not all(isinstance(name, str) and name for name in names):
         raise InvalidOption(f"by must name 1 to {_MAX_FIELDS} fields. Omit it to compare the whole payload.")
     return tuple(sorted(set(cast("tuple[str, ...]", names))))

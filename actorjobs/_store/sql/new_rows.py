@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partitions import parse_order_key
-from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
+from actorjobs._model.run import BLOCKED_UNTIL, REQUEST_FORMAT, Envelope, ReceivedEnvelope
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -122,8 +122,12 @@ def is_same_payload(first: str, second: str) -> bool:
 
 
 def has_same_body_format(first: str, second: str) -> bool:
-    """Return `True` if two fingerprints came from job messages of the same format."""
-    return ":" in first and first.partition(":")[2][:1] == second.partition(":")[2][:1]
+    """Return `True` if two fingerprints can be compared by what was sent."""
+    first_sent = first.partition(":")[2]
+    second_sent = second.partition(":")[2]
+    if first_sent.startswith(REQUEST_FORMAT):  # Different requests can still result in the same payload.
+        return first_sent == second_sent
+    return bool(first_sent) and first_sent[:1] == second_sent[:1]
 
 
 def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:

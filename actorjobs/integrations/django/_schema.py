@@ -1,4 +1,4 @@
-"""Migrate the actorjobs tables after Django has run its migrations."""
+"""Migrate the actorjobs tables when Django runs its migrations."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def database() -> str:
 
 
 def sync_schema(using: str, **kwargs: Any) -> None:
-    """Migrate the actorjobs tables on `post_migrate`, and empty them after a `flush`.
+    """Migrate the actorjobs tables on `migrate`, and empty them after a `flush`.
 
     Django also runs `flush` at the end of each `TransactionTestCase`.
     """

@@ -8,7 +8,7 @@ from typing import Any
 from django.apps import AppConfig
 from django.conf import settings
 from django.db import connections
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from actorjobs._jobs.declare.schedule import envelope_adapters
 from actorjobs._jobs.definition import Definition, definition_adapters
@@ -34,6 +34,7 @@ class ActorjobsConfig(AppConfig):
         be fully set up.
         """
         dispatch_by_default(_runtime)
+        pre_migrate.connect(sync_schema, sender=self)  # A data migration may dispatch.
         post_migrate.connect(sync_schema, sender=self)
         around_calls.append(scope_connections)
         around_threads.append(fresh_connections)

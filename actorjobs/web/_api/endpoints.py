@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
+from actorjobs._admin.operators.dispatch import with_request_digest
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
@@ -169,6 +170,18 @@ class OperationProgress(BaseModel):
     error: str | None = Field(description="The reason that the operation did not complete, if any.")
 
 
+def check_query(ctx: RequestContext, endpoint: Endpoint) -> None:
+    """Raise `InvalidOption` for a query parameter that the endpoint would ignore."""
+    known = endpoint.query or {}
+    for name in ctx.request.query_params:
+        if name not in known:
+            expected = f"only the query parameters {', '.join(known)}" if known else "no query parameters"
+            remedy = "Put filters in q, as in q=state:queued." if "q" in known else "Remove it."
+            raise InvalidOption(f"Expected {expected}, got {name[:40]!a}. {remedy}")
+        if (count := len(ctx.request.query_params.getlist(name))) > 1:
+            raise InvalidOption(f"Expected one value for the query parameter {name}, got {count}. Send it only once.")
+
+
 async def _parse_body(ctx: RequestContext, model: type[B]) -> B:
     limit = MAX_BODY_BYTES
     if "payload" in model.model_fields:
@@ -262,7 +275,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     require(ctx.user, "dispatch")
     body = await _parse_body(ctx, DispatchBody)
     scope = ctx.scope
-    body.tenant = body.tenant or scope.tenant
+    body.tenant = scope.tenant if body.tenant is None else body.tenant
     # Check the scope first, because the error for an unknown job would reveal which jobs exist.
     if scope.jobs is not None and body.job not in scope.jobs:
         raise scope.denied_error()
@@ -271,7 +284,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     overrides: Any = {name: value for name, value in options.items() if value is not None}
     envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
     scope.check_dispatch(envelope, get_definitions(ctx.runtime)[body.job].queue)
-    envelope = envelope.model_copy(update={"dispatched_by": ctx.user.name})
+    envelope = with_request_digest(envelope, body.payload).model_copy(update={"dispatched_by": ctx.user.name})
     [handle] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 

@@ -10,7 +10,7 @@ from actorjobs._admin.filters import select_jobs
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._jobs.policy import Target
 from actorjobs._model.run import Envelope, as_names
-from actorjobs._support.validation import normalize_tenant
+from actorjobs._support.validation import normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, PolicyDenied
 
 DIMENSIONS: Final = ("queues", "jobs", "tenants")
@@ -66,7 +66,8 @@ class Scope:
                 is_collection and all(_is_exact_name(name) for name in dimensions[dimension])
             ):
                 raise InvalidOption(f'{dimension} must be a list of exact names without wildcards, such as ["a", "b"].')
-        return cls(**{dimension: tuple(sorted(names)) for dimension, names in dimensions.items() if names is not None})
+        restricted = {dimension: names for dimension, names in dimensions.items() if names is not None}
+        return cls(**{dimension: tuple(sorted(map(normalize_name, names))) for dimension, names in restricted.items()})
 
     @property
     def _restrictions(self) -> dict[str, tuple[str, ...]]:

@@ -11,13 +11,15 @@ from anyio.from_thread import start_blocking_portal
 from django.db import connection, transaction
 from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
+from pydantic import RootModel
 
 import actorjobs as aj
 from actorjobs._jobs.declare.schedule import envelope_for_tick
+from actorjobs._jobs.dispatch.request import build_request
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django._tasks.api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
-from actorjobs.integrations.django._tasks.jobs import ANY_TASK
+from actorjobs.integrations.django._tasks.jobs import ANY_TASK, task_to_job
 from actorjobs.integrations.django.backend import build_scheduled_envelope
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.errands import search, startup
@@ -52,6 +54,10 @@ def elsewhere(n: int) -> int:
 def misplaced() -> None: ...
 
 
+@task(priority=100)
+def urgent() -> None: ...
+
+
 def perform(*results: TaskResult) -> None:
     """Run a worker until the tasks have finished, and refresh their results."""
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
@@ -67,6 +73,21 @@ class Tasks(TransactionTestCase):
             raise ZeroDivisionError
         with pytest.raises(TaskResultDoesNotExist):
             add.get_result(lost.id)
+
+    def test_any_sender_can_dispatch_a_task(self) -> None:
+        by_name = build_request(runtime.envelope(add.module_path, {"args": [1, 2]})).send_sync()
+        reference = aj.JobRef(add.module_path, RootModel[dict], int).dispatch_sync({"kwargs": {"a": 3, "b": 4}})
+        empty = build_request(runtime.envelope(number.module_path, None)).send_sync()
+        results = [add.get_result(by_name.id), add.get_result(reference.id), number.get_result(empty.id)]
+        perform(*results)
+        assert [result.return_value for result in results] == [3, 7, 1]
+
+    def test_sender_cannot_name_another_task(self) -> None:
+        with pytest.raises(PayloadInvalid, match="task"):
+            runtime.envelope(add.module_path, {"task": fail.module_path, "args": [], "kwargs": {}})
+
+    def test_job_has_the_priority_of_its_task(self) -> None:
+        assert task_to_job(urgent).template["priority"] == 9
 
     def test_unstorable_result_fails_the_task(self) -> None:
         result = export_everything.enqueue()

@@ -115,6 +115,20 @@ def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_data_migration_can_enqueue_on_a_new_database(server_url: str, tmp_path: Path) -> None:
+    migrations = tmp_path / "backfill" / "migrations"
+    migrations.mkdir(parents=True)
+    (migrations / "__init__.py").touch()
+    (migrations / "0001_initial.py").write_text(
+        f"from django.db import migrations\nfrom {HERE}.errands.tasks import add\n"
+        "class Migration(migrations.Migration):\n"
+        "    operations = [migrations.RunPython(lambda *_: print(add.enqueue(1, 2).status))]\n",
+        encoding="utf-8",
+    )
+    assert "READY" in manage(server_url, "migrate", path=tmp_path, MORE_APPS="backfill")
+
+
+@pytest.mark.long
 def test_management_command(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     manage(url, "migrate")

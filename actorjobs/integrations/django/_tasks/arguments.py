@@ -108,7 +108,8 @@ def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
     defaults = _find_defaults(function)
 
     def by(payload: Mapping[str, Any]) -> object:
-        return get_key(defaults | bind_arguments(function, takes_context, payload["args"], payload["kwargs"]))
+        arguments = bind_arguments(function, takes_context, payload.get("args", ()), payload.get("kwargs", {}))
+        return get_key(defaults | arguments)
 
     adapted = copy(limit)
     set_fields(adapted, by=by)

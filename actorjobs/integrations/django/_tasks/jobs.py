@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from asyncio import CancelledError
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from inspect import iscoroutinefunction
+from functools import partial
+from inspect import Parameter, iscoroutinefunction
 from traceback import format_exception
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from actorjobs._compat.django import set_return_value
 from actorjobs._jobs.context import current_context
@@ -24,7 +25,8 @@ from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._jobs.options.queue import Queue
-from actorjobs._jobs.options.spec import JobOptions, check_job_name
+from actorjobs._jobs.options.spec import DEFAULT_PRIORITY, JobOptions, check_job_name
+from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason
 from actorjobs.errors import (
@@ -64,6 +66,9 @@ The task runs again only if its worker is lost.
 
 _definitions: dict[Callable[..., Any], Definition] = {}
 """The job for each task function."""
+
+_backend_aliases: dict[str, str] = {}
+"""The backend that each task declares, by job name."""
 
 _startup_tasks: list[Task[..., Any]] = []
 """The tasks that were defined during `django.setup()`, which every process runs."""
@@ -112,20 +117,43 @@ def task_to_job(task: Task[..., Any]) -> Definition:
 def _build_job(task: Task[..., Any]) -> Definition:
     task_options: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **task_options}
+    options["priority"] = convert_priority(task.priority)
+    _backend_aliases[task.module_path] = task.backend
     unique = options.pop("unique", None)
     limits = check_limits(options.pop("limits", None) or (), "limits")
     options["plaintext_fields"] = [f"kwargs.{name}" for name in task_options.get("plaintext_fields", ())]
     definition = get_definition(
         job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform)
     )
+    payload = _build_payload(task.module_path)
     # The unique key omits a value that equals its default, but `perform` does not have the task's parameters.
-    definition.payload.optional_fields = task_optional_fields(task.func)
+    payload.optional_fields = task_optional_fields(task.func)
     return replace(
         definition,
+        payload=payload,
         script=f"{task.func.__module__}:{task.func.__qualname__}",
         declared={**definition.declared, "unique": task_uniqueness(unique)} if unique else definition.declared,
         limits=tuple(task_limit(limit, task.func, task.takes_context) for limit in limits),
     )
+
+
+def _build_payload(path: str) -> ParametersPayload:
+    """Return a schema in which a sender can omit any field, but cannot name another task."""
+    field = partial(Parameter, kind=Parameter.KEYWORD_ONLY)
+    task = field("task", annotation=cast("Any", Literal)[path], default=path)
+    args = field("args", annotation=list[Any], default=[])
+    return ParametersPayload([task, args, field("kwargs", annotation=dict[str, Any], default={})])
+
+
+def convert_priority(priority: int) -> int:
+    """Convert a Django priority (-100 to 100) to a run priority (0 to 9)."""
+    # A priority above or below the default stays on the same side of it.
+    return DEFAULT_PRIORITY + (math.ceil(priority / 20) if priority > 0 else math.floor(priority / 25))
+
+
+def find_backend_alias(name: str, meta: Mapping[str, Any]) -> str | None:
+    """Return the backend that enqueued a run, or else the backend that its task declares."""
+    return meta.get("backend") or _backend_aliases.get(name)
 
 
 def is_job_name(name: str) -> bool:
@@ -135,27 +163,31 @@ def is_job_name(name: str) -> bool:
         return False
 
 
-def perform(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
+def perform(task: str = "", args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
     """Call a task in this thread."""
     result = _backend().get_result(current_context().run_id)
     with _send_signals(result) as context_args:
-        value = normalize_json(import_string(task).call(*context_args, *args, **kwargs))
+        value = normalize_json(result.task.call(*context_args, *args, **(kwargs or {})))
     _finish(result, TaskResultStatus.SUCCESSFUL, value)
     return value
 
 
-async def perform_async(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
+async def perform_async(task: str = "", args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
     """Await a task on the event loop."""
     result = await _backend().aget_result(current_context().run_id)
     with _send_signals(result) as context_args:
-        value = normalize_json(await import_string(task).acall(*context_args, *args, **kwargs))
+        value = normalize_json(await result.task.acall(*context_args, *args, **(kwargs or {})))
     _finish(result, TaskResultStatus.SUCCESSFUL, value)
     return value
 
 
 def _backend() -> BaseTaskBackend:
-    """Return the backend that enqueued the current task."""
-    backend: BaseTaskBackend = task_backends[current_context().meta["backend"]]
+    """Return the backend of the current task, or raise `Fail` if it is unknown."""
+    ctx = current_context()
+    alias = find_backend_alias(ctx.job, ctx.meta)
+    backend = None if alias is None else task_backends[alias]
+    if not isinstance(backend, BaseBackend):
+        raise Fail(f"Expected a task that declares an actorjobs backend, got {ctx.job}. Use enqueue() instead.")
     return backend
 
 

@@ -1,0 +1,58 @@
+"""Treat `Iterable[T]` as a list, because Pydantic's lazy iterator can be read only once."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, MappingView
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+from pydantic import BaseModel
+
+from actorjobs._compat.pydantic import is_consumed
+
+_USER_DATA = ("default", "expected", "metadata")
+
+
+class ConsumedIterator(Exception):
+    """A signal that a model's `Iterable` field has already lost items."""
+
+
+def with_lists(schema: Any) -> Any:
+    """Copy a core schema, replacing each lazy iterable with a list."""
+    kind: Any = schema.__class__
+    if kind in (list, tuple):
+        return kind(map(with_lists, schema))
+    if kind is not dict:
+        return schema
+    is_node = isinstance(schema.get("type"), str)  # Otherwise, the keys are field names.
+    copied = {key: child if is_node and key in _USER_DATA else with_lists(child) for key, child in schema.items()}
+    if copied.get("type") == "generator":
+        copied["type"] = "list"
+    return copied
+
+
+def materialize(value: Any) -> Any:
+    """Return the value with each lazy iterable replaced by a list.
+
+    Records are updated in place. Otherwise, a dispatch would exhaust the iterators in
+    the caller's model, and a second dispatch would send empty lists.
+
+    Raises:
+        ConsumedIterator: One of Pydantic's iterators has already been read.
+    """
+    kind: Any = value.__class__
+    if issubclass(kind, Iterator | MappingView | range):
+        if is_consumed(value):
+            raise ConsumedIterator
+        return [materialize(item) for item in value]
+    if issubclass(kind, BaseModel) or is_dataclass(kind):
+        for name in list(vars(value)) if issubclass(kind, BaseModel) else [field.name for field in fields(value)]:
+            if hasattr(value, name):
+                object.__setattr__(value, name, materialize(getattr(value, name)))
+    elif issubclass(kind, dict | list | deque):
+        for key, item in list(value.items() if issubclass(kind, dict) else enumerate(value)):
+            value[key] = materialize(item)
+    elif issubclass(kind, tuple):
+        return tuple.__new__(kind, map(materialize, value))  # A named tuple's constructor takes no iterable.
+    return value
