@@ -363,7 +363,7 @@ class Runs:
                 any depth. Runs that it dispatches while compensating are not canceled.
             force: Whether to stop a durable run without letting it compensate, even in
                 the middle of a step. This also releases the `Concurrency` and `Ordered`
-                keys of a run whose thread is still running, and dismisses a dead letter
+                keys of a run whose code is still running, and dismisses a dead letter
                 that has started to compensate.
 
         Returns:
@@ -413,7 +413,7 @@ class Runs:
         Args:
             reason: An explanation to record with the change.
             force: Whether to stop durable runs without letting them compensate, and to
-                release the keys of runs whose threads are still running.
+                release the keys of runs whose code is still running.
             **options: The filter criteria and the options of the operation, such as
                 `rate` and `dry_run`. See `BulkOptions`.
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from concurrent.futures import Executor
+from contextvars import copy_context
 from typing import Any
 
+from asgiref import sync
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext
 
-from actorjobs._compat.changes import warn_incompatible
+from actorjobs._compat.changes import fallback, warn_incompatible
 
 
 def is_test_case_block(atomic: Any) -> bool:
@@ -23,6 +25,15 @@ def set_return_value(result: object, value: object) -> None:
 def pop_executor(context: ThreadSensitiveContext) -> Executor | None:
     """Take over a context's thread, if it has one. `sync_to_async` would start one."""
     return SyncToAsync.context_to_thread_executor.pop(context, None)
+
+
+@fallback(None, "asgiref", "the active language and time zone may not reach `def` handlers and steps")
+def adopt_locals() -> None:
+    """Make the `Local` values in a copied context visible in this thread.
+
+    The only public way is `sync_to_async`, which would have to start the thread itself.
+    """
+    sync._restore_context(copy_context())  # pyright: ignore[reportPrivateUsage]
 
 
 def is_in_thread_sensitive_context() -> bool:

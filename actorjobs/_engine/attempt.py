@@ -87,7 +87,7 @@ class RunningAttempt:
 
     A handler that ignores cancellation, or stays in a shielded anyio scope, is
     abandoned after `CANCEL_GRACE_SECONDS`. If `keeps_claim` is true, the attempt is
-    *held* instead. It lends out its slot, and stays unsettled until its threads return.
+    *held* instead. It lends out its slot, and stays unsettled until its code has stopped.
     """
 
     ctx: JobContext[Any]
@@ -165,9 +165,21 @@ class RunningAttempt:
         return bool(self.caller.threads.calls) and not self.is_finished
 
     @property
+    def is_executing(self) -> bool:
+        """Whether any of the attempt's code is running in this process, even if abandoned."""
+        caller = self.caller
+        has_task = caller._task is not None and not caller._task.done()
+        return bool(caller.threads.calls) or (has_task and not caller._is_isolated)
+
+    @property
     def is_held(self) -> bool:
-        """Whether the attempt would have been settled by now, if not for a thread."""
-        return self.caller._hold is not None and self.has_running_threads
+        """Whether the attempt would have been settled by now, if its code had stopped."""
+        return self.caller._hold is not None and self.is_executing and not self.is_finished
+
+    @property
+    def blocks_takeover(self) -> bool:
+        """Whether another attempt of the run must wait for this attempt's code to stop."""
+        return self.has_running_threads or (self.caller.keeps_claim and not self.is_finished)
 
     @property
     def is_hung(self) -> bool:
@@ -176,14 +188,10 @@ class RunningAttempt:
 
     @property
     def keeps_claim(self) -> bool:
-        """Whether settling now could start work that must not overlap the attempt's threads.
-
-        This stays true after the threads have returned, so that their result is recorded.
-        """
+        """Whether settling now could start work that must not overlap the attempt's code."""
         if self._is_released:
             return False
-        uses_threads = self.has_running_threads or self._hold is not None
-        return self._outlasts_lease or (self.threads.is_exclusive and uses_threads)
+        return self._outlasts_lease or (self.threads.is_exclusive and self.is_executing)
 
     @property
     def is_completing(self) -> bool:
@@ -322,7 +330,7 @@ class RunningAttempt:
         self._review()
 
     def release(self) -> None:
-        """Allow the attempt to be settled while its threads are still running."""
+        """Allow the attempt to be settled while its code is still running."""
         self._is_released = True
         self._review()
 
@@ -331,16 +339,21 @@ class RunningAttempt:
         task = self._task
         if task is None or self._result.done() or not (task.done() or self._is_overdue):
             return
-        if task.done() and not (self.threads.calls and self.keeps_claim):
+        keeps_claim = self.keeps_claim  # Read it once, because a thread can return at any time.
+        if task.done() and not (self.threads.calls and keeps_claim):
             self._result.set_result(asyncio.CancelledError() if task.cancelled() else task.result())
-        elif not self.keeps_claim:
-            self._give_up(task)
+            return
+        awaits_result = keeps_claim and (self._outlasts_lease or self._hold is not None)
+        if not (self.is_cancelable or self.threads.calls or awaits_result):
+            task.cancel()  # Otherwise, slow middleware could still start the thread.
+        if not keeps_claim:
+            self._give_up()
         elif self._hold is None:
-            self._hold = start_task(self._wait_for_threads(task))
+            self._hold = start_task(self._wait_until_stopped(task))
 
-    async def _wait_for_threads(self, task: asyncio.Task[CallResult]) -> None:
+    async def _wait_until_stopped(self, task: asyncio.Task[CallResult]) -> None:
         logger.warning(
-            "Run %s (%s) has a thread that cannot be interrupted. The run keeps its claim until the thread returns.",
+            "Run %s (%s) is still executing after its cancellation. It keeps its claim until its code has stopped.",
             self.claim.run_id,
             self.claim.job,
         )
@@ -349,9 +362,7 @@ class RunningAttempt:
             await self.threads.wait()
         self._review()
 
-    def _give_up(self, task: asyncio.Task[CallResult]) -> None:
-        if not (self.is_cancelable or self.threads.calls):
-            task.cancel()  # Otherwise, slow middleware could start the thread after the settlement.
+    def _give_up(self) -> None:
         logger.error(
             "Run %s (%s) ignored its cancellation (%s). Abandoning the handler to free its slot.",
             self.claim.run_id,

@@ -68,7 +68,7 @@ class Executor:
     is_exclusive: Callable[[Claim], bool]
     """A check of whether other runs may be waiting for a run to stop executing.
 
-    Such a run is not settled while it has a running thread.
+    Such a run is not settled until its code has stopped.
     """
 
     def __post_init__(self) -> None:
@@ -83,14 +83,14 @@ class Executor:
 
     @property
     def held_runs(self) -> set[str]:
-        """The IDs of the runs that stay claimed only because a thread has not returned."""
+        """The IDs of the runs that stay claimed only because their code has not stopped."""
         return {run_id for run_id, attempt in self.running.items() if attempt.is_held}
 
-    def find_stale_thread(self, claim: Claim) -> RunningAttempt | None:
-        """Return an earlier attempt of the claimed runs that is still executing in a thread."""
+    def find_stale_attempt(self, claim: Claim) -> RunningAttempt | None:
+        """Return an earlier attempt of the claimed runs whose code has to stop first."""
         for run in (claim, *claim.followers):
             earlier = self.running.get(run.run_id)
-            if earlier is not None and earlier.has_running_threads:
+            if earlier is not None and earlier.blocks_takeover:
                 return earlier
         return None
 

@@ -97,7 +97,7 @@ async def handle(
     if supervisor is not None:
         call = partial(supervisor.run, call)
     if middleware:
-        call = with_middleware(call, ctx, middleware)
+        call = _with_middleware(call, ctx, middleware)
     try:
         with bind_handler(ctx, dispatcher):
             return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
@@ -171,7 +171,7 @@ def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
     return []
 
 
-def with_middleware(
+def _with_middleware(
     call: Callable[[], Awaitable[Any]], ctx: JobContext[Any], middleware: Sequence[Middleware]
 ) -> Callable[[], Awaitable[Any]]:
     """Wrap the call in the middleware, with the first middleware outermost."""

@@ -13,12 +13,11 @@ from typing import TypeAlias
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, sole_error
+from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import (
     AttemptCanceled,
-    AttemptTimedOut,
     Cancel,
     ContinueAsNew,
     Fail,
@@ -158,8 +157,7 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
             lost = LeaseLost("The worker could not renew its lease, so it canceled the attempt and released the run.")
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info or truncate_error(lost))
         case CancelReason.TIMEOUT:
-            timeout_error = handler_error or AttemptTimedOut("The attempt exceeded its timeout.")
-            return budget.after(timeout_error, Outcome.TIMED_OUT)
+            return budget.after(to_timeout(error), Outcome.TIMED_OUT)
 
 
 def _unwrap_flow_control(error: BaseException) -> BaseException:

@@ -351,7 +351,7 @@ class Pool:
             if self.owner() != claim.owner:  # The process may have been paused since the claim.
                 self._release(claim)
                 return
-            if (stale := self.executor.find_stale_thread(claim)) is not None:
+            if (stale := self.executor.find_stale_attempt(claim)) is not None:
                 # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
                 stale.cancel(CancelReason.LOST)
                 with slot.loan:

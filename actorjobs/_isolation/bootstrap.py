@@ -13,9 +13,11 @@ from actorjobs._imports import import_object
 from actorjobs._isolation.import_names import locate_main_script, require_import_name
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
+from actorjobs._isolation.middleware import dump_middleware
 from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.middleware import Middleware
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._support import platform
 from actorjobs._support.framework_hooks import first_imports
@@ -33,6 +35,7 @@ class ChildSetup:
         handlers: The import paths of the isolated handlers.
         forked_handlers: The subset of `handlers` that may run in a forked child.
         context: The import path of the application's context factory, if any.
+        middleware: The pickled middleware.
         main: The module name or path of the main script, if the child needs it.
     """
 
@@ -41,6 +44,7 @@ class ChildSetup:
     handlers: tuple[str, ...]
     forked_handlers: tuple[str, ...]
     context: str | None
+    middleware: str
     main: dict[str, str] | None
 
     def message(self, *, for_fork_server: bool = False) -> Message:
@@ -56,6 +60,7 @@ class ChildSetup:
             "first_imports": self.modules,
             "handlers": self.forked_handlers if for_fork_server else self.handlers,
             "context": self.context,
+            "middleware": self.middleware,
             "main": self.main,
             "levels": levels(),
             "service_name": current_service_name(),
@@ -68,8 +73,15 @@ def build_child_setup(
     names: tuple[str, ...],
     actors: Sequence[type[Actor]] = (),
     modules: Sequence[str] = (),
+    *,
+    middleware: Sequence[Middleware],
+    queues: Mapping[str, Queue],
 ) -> ChildSetup | None:
-    """Return the setup for child processes, or `None` if no job or actor can run in one."""
+    """Return the setup for child processes, or `None` if no job or actor can run in one.
+
+    Raises:
+        InvalidOption: `queues` need child processes, which could not load the middleware.
+    """
     isolated = [
         definition
         for definition in definitions
@@ -77,6 +89,12 @@ def build_child_setup(
     ]
     if not isolated and not actors:
         return None
+    try:
+        pickled, main = dump_middleware(middleware)
+    except InvalidOption:
+        if actors or any(definition.queue in queues for definition in isolated):
+            raise
+        return None  # The isolated jobs are startup errors, so this worker never claims their runs.
     context_path = None if context is None else _get_context_path(context)
     needs_main = any(path.startswith("__main__:") for path in [context_path or "", *map(get_actor_path, actors)])
     needs_main = needs_main or any(_needs_main(definition, context) for definition in isolated)
@@ -86,7 +104,8 @@ def build_child_setup(
         handlers=tuple(_get_job_path(definition) for definition in isolated),
         forked_handlers=tuple(_get_job_path(definition) for definition in isolated if may_fork(definition)),
         context=context_path,
-        main=locate_main_script() if needs_main else None,
+        middleware=pickled,
+        main=locate_main_script() if needs_main else main,
     )
 
 

@@ -32,8 +32,8 @@ def encode_attempt_message(
     return {
         "kind": "run",
         "script": definition.script,
-        # The child's definition lacks the runtime's defaults, and middleware may have started a stream.
-        "claim": replace(claim, timeout=definition.timeout_for(claim), has_stream=internals.has_stream, followers=()),
+        # The child's definition lacks the runtime's defaults.
+        "claim": replace(claim, timeout=definition.timeout_for(claim), followers=()),
         "traceparent": ctx.traceparent,
         "deadline": None if ctx.deadline is None else ctx.deadline.isoformat(),
         "retry": replace(definition.retry_for(claim), on=None, never=()).to_json(),

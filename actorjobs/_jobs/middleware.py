@@ -23,7 +23,8 @@ Middleware: TypeAlias = Callable[["JobContext[Any]", CallNext], Awaitable[Any]]
 """A function `async def middleware(ctx, call_next)` that wraps every attempt.
 
 It runs in the handler's task. Its return value becomes the attempt's result, and an
-exception that it raises becomes the attempt's error.
+exception that it raises becomes the attempt's error. For an isolated job, it runs in the
+child process, so it must be picklable.
 """
 
 DispatchNext: TypeAlias = Callable[[Envelope], Awaitable[Accepted]]

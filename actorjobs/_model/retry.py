@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, cast
 from actorjobs._model.run import HistoryEntry, Outcome, RunState
 from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
-from actorjobs.errors import InvalidOption, Snooze, describe
+from actorjobs.errors import AttemptCanceled, AttemptTimedOut, Cancel, Fail, InvalidOption, Snooze, describe
 
 ErrorTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
 """An exception class or a tuple of exception classes, as accepted by `isinstance`."""
@@ -267,9 +267,12 @@ class Retry:
 
         Returns:
             `True` if the error matches `on` (or `on` is `None`) and does not match
-            `never`.
+            `never`. For a timeout, `never` also applies to any error that the handler
+            raised while it was stopping.
         """
         cause = sole_error(error)
+        if isinstance(cause, AttemptTimedOut) and isinstance(sole_error(cause.__cause__ or cause), self.never):
+            return False
         return not isinstance(cause, self.never) and (self.on is None or isinstance(cause, self.on))
 
     def to_json(self) -> dict[str, Any]:
@@ -363,6 +366,21 @@ def override_retry(policy: Retry, data: object) -> Retry:
 
 _STORED_FIELDS = [field.name for field in fields(Retry) if field.name not in ("on", "never")]
 """The fields that are stored with a run. JSON cannot represent exception classes."""
+
+
+def overrides_timeout(error: BaseException) -> bool:
+    """Return `True` if the error states an outcome, which applies even after a timeout."""
+    return isinstance(sole_error(error), Cancel | Fail | Snooze)
+
+
+def to_timeout(error: BaseException, message: str = "The attempt exceeded its timeout.") -> AttemptTimedOut:
+    """Return the error to report for code that has ended with `error` after its timeout."""
+    if isinstance(error, AttemptTimedOut):
+        return error
+    timeout = AttemptTimedOut(message)
+    if isinstance(error, Exception) and not isinstance(error, AttemptCanceled):
+        timeout.__cause__ = error
+    return timeout
 
 
 def sole_error(error: BaseException) -> BaseException:

@@ -727,15 +727,18 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @property
     def startup_errors(self) -> dict[str, str]:
-        """The jobs and schedules that no worker can run, with the reason for each.
+        """The jobs, queues, and schedules that no worker can run, with the reason for each.
 
-        The keys have the form `job NAME` or `schedule NAME`. Workers skip these entries
-        and run all other jobs and schedules.
+        The keys have the form `job NAME`, `queue NAME`, or `schedule NAME`. Workers skip
+        these entries and run everything else, except that a worker does not start if its
+        child processes could not load the middleware.
         """
         from actorjobs._runtime.startup_checks import find_startup_errors
 
         options = self._options
-        return find_startup_errors(self._registry, options.schedules, context=options.app)
+        return find_startup_errors(
+            self._registry, options.schedules, context=options.app, middleware=options.hooks.middleware
+        )
 
     async def check_pending(self) -> PendingReport:
         """Check whether this code can perform every waiting and running run.
@@ -918,7 +921,6 @@ class Runtime(DispatchMixin, Dispatcher):
             PayloadInvalid: The payload does not match the job's payload type.
             ResultInvalid: The result does not match the job's result type.
             AttemptTimedOut: The handler exceeded the envelope's timeout.
-            IgnoredCancellation: The handler kept running after its timeout.
         """
         from actorjobs._runtime.inline.perform import perform_inline
 

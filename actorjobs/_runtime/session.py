@@ -411,7 +411,13 @@ class RuntimeSession(Client):
         check_resource_limits(self._registry.definitions, queues)
         actors = [queue.actor or Actor for queue in queues.values() if queue.isolation is not None]
         setup = build_child_setup(
-            self._registry.definitions, self._options.app, self._registry.names, actors, self._options.child_imports
+            self._registry.definitions,
+            self._options.app,
+            self._registry.names,
+            actors,
+            self._options.child_imports,
+            middleware=self._options.hooks.middleware,
+            queues=queues,
         )
         if setup is None:
             return None

@@ -7,9 +7,11 @@ from typing import Any
 
 from actorjobs._engine.dispatch import prepare_envelope
 from actorjobs._isolation.bootstrap import find_isolation_error
+from actorjobs._isolation.middleware import dump_middleware
 from actorjobs._jobs.declare.schedule import Schedule
+from actorjobs._jobs.middleware import Middleware
 from actorjobs._jobs.registry import Registry
-from actorjobs.errors import ActorJobsError
+from actorjobs.errors import ActorJobsError, InvalidOption
 
 
 def find_startup_errors(
@@ -17,9 +19,17 @@ def find_startup_errors(
     schedules: Sequence[Schedule],
     *,
     context: Callable[..., Any] | None,
+    middleware: Sequence[Middleware],
 ) -> dict[str, str]:
-    """Return the error messages, keyed by `job NAME` or `schedule NAME`."""
+    """Return the error messages, keyed by `job NAME`, `queue NAME`, or `schedule NAME`."""
     errors: dict[str, str] = {}
+    isolated = [f"job {job.name}" for job in registry.definitions if job.isolation is not None]
+    isolated += [f"queue {name}" for name, queue in registry.queues.items() if queue.isolation is not None]
+    if isolated:
+        try:
+            dump_middleware(middleware)
+        except InvalidOption as error:
+            errors = dict.fromkeys(isolated, str(error))
     for job in registry.definitions:
         reason = find_isolation_error(job, context)
         if reason:

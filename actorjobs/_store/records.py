@@ -35,8 +35,8 @@ class WorkerMetadata:
         limits: The declared limits by key, in the format of `rule_to_json`.
         partitions: The partition layout of each limited job and queue. See
             `Partitions.layouts`.
-        held_runs: The job of each run that stays claimed only because one of its
-            threads has not returned, by run ID.
+        held_runs: The job of each run that stays claimed only because its code has
+            not stopped, by run ID.
         retention: The seconds for which the worker keeps finished runs, by state.
             `None` means forever.
     """

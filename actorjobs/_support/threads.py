@@ -22,7 +22,7 @@ class AttemptThreads:
     def __init__(self) -> None:
         self.calls: set[ThreadCall[Any]] = set()
         self.is_exclusive = False
-        """Whether other work must wait for these calls, even after they have timed out."""
+        """Whether other work must wait for the attempt's code, even after a timeout."""
 
     async def wait(self) -> None:
         """Wait until every call has returned."""

@@ -1,10 +1,11 @@
-"""Defer the release of runs whose threads stop only when the worker process exits."""
+"""Defer the release of runs whose code stops only when the worker process exits."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import Executor
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RunState, describe_state
@@ -20,7 +21,7 @@ class DeferredSettlements:
     """The settlements that a worker process writes as its last action.
 
     Stopping actors and flushing telemetry can take seconds, during which another worker
-    would otherwise perform a run alongside its abandoned thread.
+    would otherwise perform a run alongside its abandoned handler.
     """
 
     def __init__(self, executor: Executor, lease: Lease, open_store: OpenStore) -> None:
@@ -30,13 +31,13 @@ class DeferredSettlements:
         self.pending: list[Settlement] = []
 
     def collect(self) -> None:
-        """Start deferring the settlements of the current runs, if their threads are still running."""
-        threads = {run_id: attempt.caller.threads for run_id, attempt in self._executor.running.items()}
+        """Start deferring the settlements of the current runs, if their code is still running."""
+        attempts = {run_id: attempt.caller for run_id, attempt in self._executor.running.items()}
         settle = self._executor.settle
 
         def settle_or_defer(settlement: Settlement) -> asyncio.Future[RunState | None]:
-            run_id = settlement.claim.run_id
-            if run_id not in threads or not threads[run_id].calls:
+            attempt = attempts.get(settlement.claim.run_id)
+            if attempt is None or not _must_wait_for_exit(attempt):
                 return settle(settlement)
             self.pending.append(settlement)
             deferred = asyncio.Future[RunState | None]()
@@ -55,7 +56,7 @@ class DeferredSettlements:
                     if isinstance(state, RunState):
                         claim = settlement.claim
                         logger.warning(
-                            "Run %s (%s) %s. Exiting to stop its thread.",
+                            "Run %s (%s) %s. Exiting to stop its handler.",
                             claim.run_id,
                             claim.job,
                             describe_state(state),
@@ -63,3 +64,7 @@ class DeferredSettlements:
                 await self._lease.release(store)
         except Exception as error:  # No error may keep the process from exiting.
             logger.warning("Failed to release the remaining runs (%s). They will be rescued.", type(error).__name__)
+
+
+def _must_wait_for_exit(attempt: RunningAttempt) -> bool:
+    return attempt.is_executing if attempt.threads.is_exclusive else bool(attempt.threads.calls)

@@ -72,7 +72,7 @@ class IdleCheck:
 
     @property
     def is_hung(self) -> bool:
-        """Whether all runs in flight are waiting for threads that should have stopped."""
+        """Whether all runs in flight are waiting for code that should have stopped."""
         hung = {run_id for run_id, attempt in self._worker.executor.running.items() if attempt.is_hung}
         return bool(hung) and all(pool.load.claimed.keys() <= hung for pool in self._worker.pools)
 
@@ -133,7 +133,7 @@ class IdleCheck:
         return any(not pool.is_idle for pool in self._worker.pools)
 
     def _stall_timeout(self) -> float:
-        held = self._worker.executor.held_runs  # Their threads may never return.
+        held = self._worker.executor.held_runs  # Their code may never stop.
         if held and all(pool.load.claimed.keys() <= held for pool in self._worker.pools):
             return 0.0
         running = [

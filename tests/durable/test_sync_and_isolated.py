@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._isolation.parent.pool import ProcessPool
 from actorjobs._model.poison import POISON_THRESHOLD
 from actorjobs.testing.harness import JobHarness
 from tests.durable import isolated_jobs as jobs
@@ -258,15 +259,19 @@ async def test_sync_handler_waits_for_any_message(sqlite_url: str, make_job: Mak
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("threads_never_finish")
-async def test_clock_of_a_child_includes_the_time_since_the_claim(sqlite_url: str) -> None:
+async def test_clock_of_a_child_includes_the_time_since_the_claim(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clock = aj.VirtualClock()
+    perform = ProcessPool.perform
 
-    async def delay(ctx: aj.JobContext, call_next: Any) -> Any:
+    async def delay(*args: Any) -> Any:
         done.append("claimed")
         await clock.sleep(20)
-        return await call_next()
+        return await perform(*args)
 
-    async with aj.Runtime(store=sqlite_url, jobs=[jobs.read_clock], middleware=[delay], clock=clock):
+    monkeypatch.setattr(ProcessPool, "perform", delay)
+    async with aj.Runtime(store=sqlite_url, jobs=[jobs.read_clock], clock=clock):
         handle = await jobs.read_clock.dispatch()
         await until(lambda: bool(done))
         await clock.advance(20)

@@ -84,16 +84,17 @@ async def test_copy_inherits_nothing(make_runtime: MakeRuntime, job: Any, caplog
     assert caplog.text.count("without a tenant") == 1
 
 
+async def copy_in_middleware(ctx: aj.JobContext, call_next: Any) -> Any:
+    keep_copies()
+    return await call_next()
+
+
 @pytest.mark.slow
 async def test_copies_expire_in_the_child_and_its_middleware(make_runtime: MakeRuntime) -> None:
-    async def middleware(ctx: aj.JobContext, call_next: Any) -> Any:
-        keep_copies()
-        return await call_next()
-
-    async with make_runtime(isolated, queues={"default": 1}, middleware=[middleware]):
+    async with make_runtime(isolated, queues={"default": 1}, middleware=[copy_in_middleware]):
         await (await isolated.options(tenant="acme").dispatch()).result()
-        assert await (await isolated.options(tenant="globex").dispatch()).result() == [None, None, "globex", "other"]
-    assert {copy.run(aj.current_tenant) for copy in copies} == {None}
+        tenants = await (await isolated.options(tenant="globex").dispatch()).result()
+    assert tenants == [None] * 4 + ["globex", "other"] * 2
 
 
 async def test_task_keeps_the_tenant_of_its_own_block(make_runtime: MakeRuntime) -> None:

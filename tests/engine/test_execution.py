@@ -230,7 +230,8 @@ async def test_a_handler_that_ignores_cancellation_loses_its_slot(
             run = await runtime.runs.wait(abandoned.id, timeout=60)
         finally:
             release.set()
-    assert (run.state, run.errors[0].name) == (aj.RunState.DEAD_LETTERED, "IgnoredCancellation")
+    assert (run.state, run.errors[0].name) == (aj.RunState.DEAD_LETTERED, "AttemptTimedOut")
+    assert "kept running" in run.errors[0].stack
     assert "ignored its cancellation" in caplog.text
 
 

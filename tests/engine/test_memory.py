@@ -273,7 +273,7 @@ async def test_abandoned_handler_frees_locals_when_it_fails(
 
     async with make_runtime(zombie) as runtime:
         run = await runtime.runs.wait((await zombie.dispatch()).id, timeout=60)
-        assert run.errors[-1].name == "IgnoredCancellation"
+        assert run.errors[-1].name == "AttemptTimedOut"
         assert held[0]() is not None
         release.set()
         await wait_until_freed()

@@ -110,6 +110,10 @@ async def test_handlers_do_not_read_a_missing_result_as_none(runtime: aj.Runtime
     assert errors == {"docs:wait": "ResultInvalid", "docs:merge": "ResultInvalid"}
 
 
+async def forward(ctx: aj.JobContext, call_next: Any) -> Any:
+    return await call_next()
+
+
 class Page(BaseModel):
     pass
 
@@ -127,9 +131,6 @@ async def render_all(pages: list[Page]) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("job", [render, render_all])
 async def test_middleware_does_not_hide_a_result_that_a_child_rejected(sqlite_url: str, job: Any) -> None:
-    async def forward(ctx: aj.JobContext, call_next: Any) -> Any:
-        return await call_next()
-
     async with aj.Runtime(store=sqlite_url, jobs=[job], middleware=[forward]):
         with pytest.raises(aj.errors.ResultInvalid, match="300,002"):
             await (await job.dispatch(Page())).result(TIMEOUT_SECONDS)

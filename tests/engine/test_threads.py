@@ -210,7 +210,7 @@ async def test_an_operator_can_find_the_thread_and_release_its_key(
         await clock.advance(PAST_TIMEOUT)
         await assert_held(runtime, first.id)
         await clock.advance(1)
-        [finding] = [finding for finding in await runtime.diagnose() if finding.check == "threads"]
+        [finding] = [finding for finding in await runtime.diagnose() if finding.check == "handlers"]
         assert f"runs cancel {first.id} --force" in finding.advice
         assert 'isolation="process"' in finding.advice
         for run in (first, second):

@@ -286,18 +286,20 @@ async def test_each_run_has_its_own_stream_across_retries(sqlite_url: str, job: 
         assert [[entry.value async for entry in handle.read_stream()] for handle in handles] == [[0], [1], [2]]
 
 
+async def log_results(ctx: aj.JobContext, call_next: Any) -> Any:
+    results = await call_next(ctx)
+    ctx.log.warning("Chunk of %d: %s", len(ctx.chunk), [type(result).__name__ for result in results])
+    return results
+
+
 @pytest.mark.slow_variants
 @both_processes
-async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any) -> None:
-    seen: list[Any] = []
-
-    async def middleware(ctx: aj.JobContext, call_next: Any) -> Any:
-        results = await call_next(ctx)
-        seen.append((len(ctx.chunk), [isinstance(result, Receipt) for result in results]))
-        return results
-
-    runs = await perform(sqlite_url, job, job.envelopes(make_items(second="own")), middleware=[middleware])
-    assert seen == [(4, [True, False, True, True]), (1, [False])]
+async def test_middleware_wraps_the_call_once(sqlite_url: str, job: Any, caplog: pytest.LogCaptureFixture) -> None:
+    runs = await perform(sqlite_url, job, job.envelopes(make_items(second="own")), middleware=[log_results])
+    assert [message for message in caplog.messages if message.startswith("Chunk of")] == [
+        "Chunk of 4: ['Receipt', 'ValueError', 'Receipt', 'Receipt']",
+        "Chunk of 1: ['ValueError']",
+    ]
     assert runs[1].errors[-1].name == "ValueError"
 
 

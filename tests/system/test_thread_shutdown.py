@@ -12,7 +12,7 @@ import pytest
 import actorjobs as aj
 
 APP = """
-import contextlib, os, signal, threading
+import asyncio, contextlib, os, signal, threading
 import actorjobs as aj
 from actorjobs._cli.worker import process
 from actorjobs._worker import deferred
@@ -21,14 +21,23 @@ process.FORCE_STOP_TIMEOUT = 100
 deferred.WRITE_TIMEOUT = 100
 runs = []
 
-@aj.job("test:stuck", limits=aj.Concurrency(1) if os.environ["LIMITED"] else ())
-def stuck(ctx: aj.JobContext) -> None:
+def in_thread(ctx: aj.JobContext) -> None:
     runs.append(ctx.run_id)
     os.kill(os.getpid(), signal.SIGTERM)
     while ctx.cancel_reason is None:
         threading.Event().wait(0.01)
     os.kill(os.getpid(), signal.SIGTERM)
     threading.Event().wait()
+
+async def on_loop(ctx: aj.JobContext) -> None:
+    runs.append(ctx.run_id)
+    for _ in range(2):
+        os.kill(os.getpid(), signal.SIGTERM)
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+handler = on_loop if os.environ["LIMITED"] == "async" else in_thread
+stuck = aj.job("test:stuck", limits=aj.Concurrency(1) if os.environ["LIMITED"] else ())(handler)
 
 @contextlib.asynccontextmanager
 async def context():
@@ -60,7 +69,7 @@ def stuck() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limited", ["", "limited"])
+@pytest.mark.parametrize("limited", ["", "limited", "async"])
 async def test_the_run_stays_claimed_during_cleanup(every_url: str, tmp_path: Path, limited: str) -> None:
     (tmp_path / "shop.py").write_text(APP, encoding="utf-8")
     async with aj.Runtime(store=every_url, jobs=[stuck]).client() as runtime:
@@ -90,4 +99,4 @@ async def test_burst_worker_exits_despite_a_hung_thread(sqlite_url: str, tmp_pat
         )
         _, log = await worker.communicate()
         assert (worker.returncode, (await run.run()).state) == (0, aj.RunState.DEAD_LETTERED)
-        assert b"dead-lettered. Exiting to stop its thread." in log
+        assert b"dead-lettered. Exiting to stop its handler." in log

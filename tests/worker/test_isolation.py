@@ -693,36 +693,63 @@ def test_errors_keep_their_type_and_attributes_across_the_pipe() -> None:
 
 # Middleware and policy
 
+MIDDLEWARE_IN_MAIN = """
+import asyncio, dataclasses, os, sys
+import actorjobs as aj
+from tests.worker import isolated_jobs as jobs
+
+@dataclasses.dataclass
+class Report:
+    label: str
+
+    async def __call__(self, ctx, call_next):
+        pid = await call_next()
+        print(self.label, pid == os.getpid())
+        return pid
+
+async def main():
+    async with aj.Runtime(store=sys.argv[1], jobs=[jobs.pid], middleware=[Report("outer"), Report("inner")]):
+        await (await jobs.pid.dispatch()).result()
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+def test_middleware_from_the_main_script_runs_only_in_the_child(sqlite_url: str, tmp_path: Path) -> None:
+    script = tmp_path / "main.py"
+    script.write_text(MIDDLEWARE_IN_MAIN, encoding="utf-8")
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    output = subprocess.check_output([sys.executable, script, sqlite_url], env=environment, text=True)
+    assert output.splitlines() == ["inner True", "outer True"]
+
+
+async def test_unpicklable_middleware_stops_only_a_worker_with_children(sqlite_url: str) -> None:
+    async def local(ctx: aj.JobContext, call_next: Any) -> Any:
+        return await call_next()
+
+    queues = {"plain": aj.Queue(), "models": aj.Queue(isolation="process")}
+    runtime = aj.Runtime(store=sqlite_url, jobs=[jobs.echo], queues=queues, middleware=[local])
+    assert list(runtime.startup_errors) == ["job iso:echo", "queue models"]
+    for queue in ("default", "models"):
+        with pytest.raises(aj.InvalidOption, match=r"Expected middleware= to be picklable.*local"):
+            await runtime.open(only={queue: None})
+    await runtime.open(only={"plain": None})
+    await runtime.close()
+
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_middleware_and_policy_stay_in_the_worker(make_runtime: MakeRuntime) -> None:
-    seen: list[tuple[str, str]] = []
+async def test_policy_stays_in_the_worker(make_runtime: MakeRuntime) -> None:
     callers: set[str | None] = set()
-
-    async def middleware(ctx: aj.JobContext[Any], call_next: Any) -> Any:
-        try:
-            result = await call_next(ctx)
-        except Exception as error:
-            seen.append((ctx.job, str(error)))
-            raise
-        seen.append((ctx.job, type(result).__name__))
-        return f"{result}!" if isinstance(result, str) else result
 
     class Policy:
         def allows(self, access: aj.types.Access) -> bool:
             callers.add(access.caller)
             return access.caller in (None, access.tenant)
 
-    configured = make_runtime(
-        jobs.echo, jobs.never, jobs.send_signal, jobs.dispatch_sync, middleware=[middleware], policy=Policy()
-    )
-    async with configured as runtime:
-        assert await (await jobs.echo.dispatch("hello")).result(timeout=60) == "hello!"
-        run, _ = await wait_for_outcomes(await jobs.never.dispatch(Work()))
-        assert [error.name for error in run.errors] == ["CustomError"]
-        assert seen[0] == ("iso:echo", "str")
-        assert seen[1][1].startswith("CustomError")
+    async with make_runtime(jobs.echo, jobs.dispatch_sync, policy=Policy()) as runtime:
         handle = await jobs.dispatch_sync.options(tenant="acme").dispatch(Work())
         for child in await handle.result(timeout=60):
             assert (await runtime.runs.get(child)).tenant == "acme"

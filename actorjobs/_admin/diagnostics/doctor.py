@@ -13,8 +13,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias
 
 from actorjobs._admin.diagnostics.explain import (
-    HELD_BY_THREAD,
     LIMITED,
+    STILL_EXECUTING,
     STOPPED,
     UNAVAILABLE,
     RunSnapshot,
@@ -113,7 +113,7 @@ async def diagnose(store: Store, startup_errors: Mapping[str, str], retention: P
         "server": _check_server,
         "workers": lambda store: _check_workers(store, startup_errors),
         "lost runs": _check_lost_runs,
-        "threads": _check_threads,
+        "handlers": _check_handlers,
         "queues": _check_queues,
         "dead letters": _check_dead_letters,
         "ordered keys": _check_ordered_keys,
@@ -299,12 +299,12 @@ async def _check_lost_runs(store: Store) -> AsyncIterator[Finding]:
     yield Symptom("lost runs", "error", message, "Start a worker or use --repair.", cause=MISSING_WORKER)
 
 
-async def _check_threads(store: Store) -> AsyncIterator[Finding]:
+async def _check_handlers(store: Store) -> AsyncIterator[Finding]:
     workers = [worker for worker in await load_workers(store, await store.now()) if not worker.is_dead]
     held = [(worker.id, *run) for worker in workers if worker.metadata for run in worker.metadata.held_runs.items()]
     for worker_id, run_id, job in held[:MAX_SHOWN]:
-        message = f"run {run_id} ({job}) on {worker_id} {HELD_BY_THREAD}"
-        yield Finding("threads", "warning", message, advise_release(run_id))
+        message = f"run {run_id} ({job}) on {worker_id} {STILL_EXECUTING}"
+        yield Finding("handlers", "warning", message, advise_release(run_id))
 
 
 async def _check_queues(store: Store) -> AsyncIterator[Finding]:

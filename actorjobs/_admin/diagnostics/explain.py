@@ -49,9 +49,9 @@ AWAITING_MESSAGE: Final = "awaiting message"
 AWAITING_RUN: Final = "awaiting run"
 SLEEPING: Final = "sleeping"
 CANCELING: Final = "canceling"
-HELD_BY_THREAD: Final = (
-    "has a thread that is still running after a timeout, cancellation, or lost lease, "
-    "and keeps its claim and limit keys until the thread returns"
+STILL_EXECUTING: Final = (
+    "is still executing after a timeout, cancellation, or lost lease, "
+    "and keeps its claim and limit keys until its code has stopped"
 )
 _UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 
@@ -139,7 +139,7 @@ class RunSnapshot:
         return [worker for worker in self.workers if not worker.is_dead]
 
     def is_held(self, run_id: str) -> bool:
-        """Return whether an active worker is waiting for a thread of the run to return."""
+        """Return whether an active worker is waiting for the run's code to stop."""
         return any(worker.metadata and run_id in worker.metadata.held_runs for worker in self.active_workers)
 
     def exhausted_limits(self, run: Run) -> list[LimitUsage]:
@@ -439,7 +439,7 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
     status = "running" if run.cancel_requested_at is None else CANCELING
     yield status, f"It has been running{duration}{attempt} on worker {owner.id}."
     if owner.metadata is not None and run.id in owner.metadata.held_runs:
-        yield status, f"It {HELD_BY_THREAD}. {advise_release(run.id)}"
+        yield status, f"It {STILL_EXECUTING}. {advise_release(run.id)}"
     yield from _explain_cancellation(run, snapshot)
     if owner.last_heartbeat_at is not None:
         age = snapshot.now - owner.last_heartbeat_at
@@ -450,9 +450,9 @@ def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str
 
 
 def advise_release(run_id: str) -> str:
-    """Return the advice for a run that is waiting for its thread to return."""
+    """Return the advice for a run that is waiting for its code to stop."""
     return (
-        f"To release the run and its keys while the thread continues, run `actorjobs runs cancel {run_id} --force`. "
+        f"To release the run and its keys while its code continues, run `actorjobs runs cancel {run_id} --force`. "
         'Set `isolation="process"` on the job so that its handler can be stopped.'
     )
 
@@ -649,7 +649,7 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
     blockers = {holder.id for limit in limits for holder in snapshot.holders.get(limit.key, ())}
     held = sorted(filter(snapshot.is_held, blockers if head is None else {head.id, *blockers}))
     for run_id in held[:MAX_HOLDERS_SHOWN]:
-        yield LIMITED, f"Run {run_id} {HELD_BY_THREAD}. {advise_release(run_id)}"
+        yield LIMITED, f"Run {run_id} {STILL_EXECUTING}. {advise_release(run_id)}"
     delays = [delay for limit in limits if (delay := _estimate_delay(snapshot, limit)) is not None]
     if delays and not (paused or held):
         yield LIMITED, f"It should start in about {format_duration(max(delays))}."

@@ -16,6 +16,7 @@ import contextvars
 import logging
 import signal
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -35,6 +36,7 @@ from actorjobs._isolation.import_names import load_main
 from actorjobs._isolation.journal import PipeJournal
 from actorjobs._isolation.logs import forward_logs, set_levels
 from actorjobs._isolation.messages import Message, from_json
+from actorjobs._isolation.middleware import load_middleware
 from actorjobs._isolation.process_state import restore_environment
 from actorjobs._isolation.protocol import decode_retry, encode_result_message
 from actorjobs._jobs.actor import Actor
@@ -47,6 +49,7 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
+from actorjobs._jobs.middleware import Middleware
 from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
@@ -92,9 +95,9 @@ def run(fd: int) -> None:
     pipe.listen()
     child = None
     try:
-        factory = import_application(setup)
+        factory, middleware = import_application(setup)
         _forward_logs(pipe)  # The imports may have configured logging.
-        child = Child(pipe, setup, factory)
+        child = Child(pipe, setup, factory, middleware)
         if setup["is_async"]:
             asyncio.run(child.serve())
         else:
@@ -110,11 +113,12 @@ def run(fd: int) -> None:
 class Child:
     """The state of a child process, including the application's context."""
 
-    def __init__(self, pipe: Pipe, setup: Message, context: Any) -> None:
+    def __init__(self, pipe: Pipe, setup: Message, context: Any, middleware: Sequence[Middleware]) -> None:
         self.is_ready = False
         self.main_thread = MainThread()
         self._pipe = pipe
         self._factory = context
+        self._middleware = middleware
         self._app: Any = None
         self._actor: Actor | None = None
         self._limits = ResourceLimits(**setup["limits"])
@@ -288,7 +292,14 @@ class Child:
         decode = partial(definition.decode_payload, claims[0].payload, constructor_args, version=claims[0].version)
         with keep_remote_parent(ctx.job):
             return await handle(
-                definition, bound, constructor_args, ctx, decode=decode, dispatcher=dispatcher, threads=self.main_thread
+                definition,
+                bound,
+                constructor_args,
+                ctx,
+                decode=decode,
+                dispatcher=dispatcher,
+                threads=self.main_thread,
+                middleware=self._middleware,
             )
 
 
@@ -331,8 +342,8 @@ def report_start_failure(pipe: Pipe, error: BaseException, kind: str = "start_fa
     pipe.send({"kind": kind, "name": info.name, "message": info.message, "stack": info.stack})
 
 
-def import_application(setup: Message) -> Any:
-    """Import the application and return its context factory.
+def import_application(setup: Message) -> tuple[Any, Sequence[Middleware]]:
+    """Import the application, and return its context factory and its middleware.
 
     Importing up front makes an import error fail the child's startup instead of a run.
     """
@@ -344,7 +355,8 @@ def import_application(setup: Message) -> Any:
     for path in setup["handlers"]:
         import_object(path)
     factory = None if setup["context"] is None else import_object(setup["context"])
+    middleware = load_middleware(setup["middleware"])
     if "actorjobs._runtime.runtime" in sys.modules:  # Handlers may use the store, as they do with Django.
         preload(*CLIENT_MODULES)
     child_guard.finish_imports()
-    return factory
+    return factory, middleware

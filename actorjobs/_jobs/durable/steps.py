@@ -28,7 +28,7 @@ from actorjobs._jobs.durable.values import decode_failure, encode_failure, encod
 from actorjobs._jobs.sessions import require_commit
 from actorjobs._model.journal import GENERATED_KEY, Entry, StepKind, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
-from actorjobs._model.retry import Retry, exceeds_max_elapsed, sole_error
+from actorjobs._model.retry import Retry, exceeds_max_elapsed, overrides_timeout, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._model.streams import Source, digest_checkpoint
 from actorjobs._model.transaction import Transaction
@@ -149,7 +149,7 @@ class StepTry:
         """
         if self.journal.gate.is_interrupted:
             self.journal.gate.stop()
-        is_late = not self.is_over and self.deadline is not None and self.journal.backend.now() >= self.deadline
+        is_late = not self.is_over and self.is_overdue
         if self.has_timed_out or is_late:
             raise AttemptCanceled(CancelReason.TIMEOUT)
 
@@ -249,6 +249,10 @@ class StepTry:
         if options.definition is not None and self.step.retry is None:
             override = options.definition.backoff_override(failures, error, options.constructor_args)
         return self.retry.delay(failures, error, self.journal.backend.random) if override is None else override
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.deadline is not None and self.journal.backend.now() >= self.deadline
 
     def timeout_error(self) -> AttemptTimedOut:
         return AttemptTimedOut(f"Step {self.step.name!r} exceeded its timeout of {self.timeout:g} s.")
@@ -433,8 +437,8 @@ async def _call(current: StepTry, *, can_cancel: bool) -> Any:
     timer = backend.call_later(current.timeout, cancellation.request)
     try:
         return await _invoke(current)
-    except (asyncio.CancelledError, TimeoutError) as error:
-        if not cancellation.withdraw():
+    except (asyncio.CancelledError, Exception) as error:
+        if not cancellation.withdraw() or overrides_timeout(error):
             raise
         current.has_timed_out = True
         backend.replace_actor()
@@ -578,6 +582,10 @@ async def _record_error(current: StepTry, error: BaseException) -> Failure | Non
         case asyncio.CancelledError():
             gate.check()
             error = UnexpectedCancellation("The step raised CancelledError but was not canceled.")
+        case _ if current.is_overdue and not (current.has_timed_out or overrides_timeout(error)):
+            # A thread can reach its deadline before the event loop's timer fires.
+            current.has_timed_out = True
+            error = to_timeout(error, str(current.timeout_error()))
         case _:
             pass
     entry, result = current.failure(error, Outcome.TIMED_OUT if current.has_timed_out else Outcome.FAILED)

@@ -28,14 +28,14 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.middleware import Middleware
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import Retry, override_retry
+from actorjobs._model.retry import Retry, override_retry, overrides_timeout, to_timeout
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline.journal import MemoryJournal
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
-from actorjobs.errors import AttemptCanceled, AttemptTimedOut, IgnoredCancellation, PayloadInvalid, ResultInvalid
+from actorjobs.errors import AttemptCanceled, AttemptTimedOut, PayloadInvalid, ResultInvalid
 
 
 class LocalBackend:
@@ -98,7 +98,6 @@ async def perform_inline(
         PayloadInvalid: The payload is invalid.
         ResultInvalid: The result is invalid.
         AttemptTimedOut: The handler exceeded its timeout.
-        IgnoredCancellation: The handler kept running after its timeout.
     """
     journal = MemoryJournal(lambda run_id: dispatcher.runs.wait(run_id, None))
     ctx = build_context(definition, envelope, app, LocalBackend(portal_loop()), journal)
@@ -144,13 +143,14 @@ async def call_inline(
         if definition.is_async or not waits_for_thread:  # A worker lets a thread finish within the grace period.
             _cancel(task, definition)
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
-            return IgnoredCancellation("The handler was canceled after its timeout but kept running.")
+            return AttemptTimedOut(f"The attempt exceeded its timeout of {timeout:g} s, and its handler kept running.")
     outcome = await task
     if isinstance(outcome, AttemptResult) and outcome.members:
         [outcome] = outcome.members
-    if timed_out and isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
-        codec.clear_frames(outcome)  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
-        return AttemptTimedOut(f"The attempt exceeded its timeout of {timeout:g} s.")
+    if timed_out and isinstance(outcome, BaseException) and not overrides_timeout(outcome):
+        if isinstance(outcome, asyncio.CancelledError | AttemptCanceled):
+            codec.clear_frames(outcome)  # A frame of `asyncio.wait()` may refer to the task, which holds this error.
+        return to_timeout(outcome, f"The attempt exceeded its timeout of {timeout:g} s.")
     return outcome
 
 

@@ -23,8 +23,8 @@ def guard_task(lease: Lease, pools: Sequence[Pool], executor: Executor) -> Maint
 
     async def run() -> float:
         nonlocal phase
-        has_threads = any(a.has_running_threads and not a.survives_lease for a in executor.running.values())
-        previous, phase = phase, lease.check(may_surrender=not has_threads)
+        is_blocked = any(a.blocks_takeover and not a.survives_lease for a in executor.running.values())
+        previous, phase = phase, lease.check(may_surrender=not is_blocked)
         if phase >= Phase.CANCELING:
             if previous < Phase.CANCELING and executor.running:
                 logger.error("The lease has not been renewed for %.1f s. %s", lease.age, _CANCELING)

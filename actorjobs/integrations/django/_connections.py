@@ -7,17 +7,19 @@ import logging
 import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.core import mail
+from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.signals import connection_created
 
 from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._compat.django import (
+    adopt_locals,
     check_sync_caller,
     has_sync_caller,
     is_in_thread_sensitive_context,
@@ -107,8 +109,13 @@ def fresh_connections() -> Generator[None]:
     """Clean up a pooled thread's connections before and after a handler.
 
     Close connections that are broken or older than `CONN_MAX_AGE`, and clear the query
-    log that Django keeps under `DEBUG`.
+    log that Django keeps under `DEBUG`. The thread inherits the active language and time
+    zone, but not the cache clients, which may not be thread-safe.
     """
+    adopt_locals()
+    for alias in caches:
+        with suppress(AttributeError):
+            del caches[alias]
     close_old_connections()
     try:
         yield

@@ -11,6 +11,7 @@ from typing import Any, cast
 from django.conf import settings
 
 from actorjobs._jobs.declare.discovery import find_definitions
+from actorjobs._jobs.middleware import CallNext, Hooks, Middleware
 from actorjobs._jobs.registry import with_submodules
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import did_you_mean
@@ -42,6 +43,24 @@ URLS = frozenset({"store", "broker"})
 
 INSTANCES = frozenset({"middleware", "dispatch_middleware", "observers", "policy", "clock", "random"})
 """The options for which a path may name a class to instantiate, as in `MIDDLEWARE`."""
+
+
+class _NamedMiddleware:
+    """Middleware that is pickled as its dotted path, which a child process imports again."""
+
+    def __init__(self, middleware: Middleware, path: str, index: int) -> None:
+        self._middleware = middleware
+        self._source = path, index
+
+    async def __call__(self, ctx: Any, call_next: CallNext) -> Any:
+        return await self._middleware(ctx, call_next)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_middleware, self._source
+
+
+def _load_middleware(path: str, index: int) -> Any:
+    return _resolve_list("middleware", path)[index]
 
 
 def load_options() -> dict[str, Any]:
@@ -79,9 +98,13 @@ def _resolve(name: str, value: Any) -> Any:
 def _resolve_list(name: str, value: Any) -> list[Any]:
     """Return the objects of a list in which a path may name an object or another list."""
     resolved = _import(name, value)
+    members = [resolved]
     if isinstance(resolved, list | tuple):
-        return [member for item in cast("list[Any]", resolved) for member in _resolve_list(name, item)]
-    return [resolved]
+        members = [member for item in cast("list[Any]", resolved) for member in _resolve_list(name, item)]
+    if name == "middleware" and isinstance(value, str):
+        validated = Hooks(middleware=members).middleware
+        return [_NamedMiddleware(member, value, index) for index, member in enumerate(validated)]
+    return members
 
 
 def _is_path(value: object) -> bool:

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import anyio
 import kombu
 import pytest
+from asgiref.local import Local
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from celery.schedules import crontab
 from fastapi import Depends, FastAPI, Query
@@ -91,6 +92,18 @@ def test_asgiref_sync_caller() -> None:
 
     assert async_to_sync(check)()
     assert not django_internals.has_sync_caller()
+
+
+async def test_asgiref_locals() -> None:
+    def read() -> tuple[str, bool]:
+        django_internals.adopt_locals()
+        return shared.language, hasattr(critical, "connection")
+
+    shared = Local()
+    shared.language = "de"
+    critical = Local(thread_critical=True)
+    critical.connection = object()
+    assert await asyncio.to_thread(read) == ("de", False)
 
 
 async def test_asgiref_thread_sensitive_context() -> None:

@@ -14,7 +14,7 @@ import actorjobs as aj
 from actorjobs.integrations.django._database import database_url
 from actorjobs.integrations.django._settings import load_options
 from actorjobs.integrations.django.runtime import DjangoRuntime, runtime
-from tests.integrations.django.shop.hooks import observed
+from tests.integrations.django.shop.hooks import LOCALIZED, observed
 from tests.integrations.django.shop.jobs import double
 from tests.integrations.django.view_cases import get_result, list_runs, rolled_back, worker
 
@@ -28,6 +28,11 @@ class Options(TransactionTestCase):
         assert [(run.namespace, *run.tags) for run in list_runs()] == [("shop.eu", "checked")]
         with worker():
             assert get_result(run) == 5
+
+    def test_middleware_sets_the_locale_of_threads_and_children(self) -> None:
+        runs = [job.dispatch_sync() for job in LOCALIZED]
+        with worker():
+            assert [get_result(run) for run in runs] == [1, 1, 1]
 
     def test_policy_applies(self) -> None:
         run = double.dispatch_sync(1)

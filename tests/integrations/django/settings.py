@@ -35,7 +35,8 @@ ACTORJOBS |= dict.fromkeys(os.environ.get("EXTRA_SETTINGS", "").split())
 if os.environ.get("WITH_HOOKS"):
     HOOKS = "tests.integrations.django.shop.hooks"
     ACTORJOBS |= {
-        "middleware": [f"{HOOKS}.AddOne"],
+        "middleware": [f"{HOOKS}.AddOne", f"{HOOKS}.Localize"],
+        "jobs": [ACTORJOBS["jobs"], f"{HOOKS}.LOCALIZED"],
         "dispatch_middleware": [f"{HOOKS}.add_tag"],
         "observers": [f"{HOOKS}.observe"],
         "policy": f"{HOOKS}.DenyGuests",

@@ -27,7 +27,7 @@ from actorjobs._jobs.options.limits import check_limits
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import DEFAULT_PRIORITY, JobOptions, check_job_name
 from actorjobs._jobs.payloads import ParametersPayload
-from actorjobs._model.retry import Retry, sole_error
+from actorjobs._model.retry import Retry, sole_error, to_timeout
 from actorjobs._model.run import CancelReason
 from actorjobs.errors import (
     AttemptCanceled,
@@ -218,7 +218,9 @@ def _is_terminal(error: BaseException, task: Task[..., Any]) -> bool:
         return True
     if isinstance(inner, Snooze | RestartActor) or ctx.cancel_reason not in (None, CancelReason.TIMEOUT):
         return False
-    if isinstance(inner, RetryLater | CancelledError | AttemptCanceled):
+    if ctx.cancel_reason is CancelReason.TIMEOUT:
+        error = to_timeout(error)
+    elif isinstance(inner, RetryLater | CancelledError | AttemptCanceled):
         return ctx.is_last_attempt
     return ctx.is_last_attempt or (ctx.job != ANY_TASK and not task_to_job(task).retry.allows(error))
 
