@@ -20,8 +20,8 @@ from celery.schedules import crontab, maybe_schedule
 
 from actorjobs._jobs.declare.discovery import find_definitions
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.payloads import Extras
 from actorjobs._model.cron import Cron
-from actorjobs.integrations.celery._fields import Extras
 from actorjobs.integrations.celery._migration.notes import source_location
 from actorjobs.integrations.celery._migration.tasks import get_task_function
 from actorjobs.integrations.celery._names import job_name

@@ -113,7 +113,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         if info is not None and info.state == states.RETRY:
             error = info.retval.exc or error
         delay = _checkpoint_retry(ctx, retry)
-        raise UncountedFailure(delay) from (error or Retry(when=delay))
+        raise UncountedFailure(delay) from (error or Retry(f"Retry in {delay:g} s"))
     if info is None:
         return result
     match info.state:
