@@ -82,6 +82,18 @@ class Tasks(TransactionTestCase):
         perform(*results)
         assert [result.return_value for result in results] == [3, 7, 1]
 
+    def test_other_senders_store_arguments_as_enqueue_does(self) -> None:
+        for unique_task, args in ((remind, [7]), (synchronize, [7]), (reindex, [])):
+            result = unique_task.enqueue(*args)
+            envelope = runtime.envelope(unique_task.module_path, {"args": args})
+            assert envelope.payload["kwargs"] == result.kwargs
+            assert build_request(envelope).send_sync().id == result.id
+
+    def test_other_senders_can_choose_a_queue_that_the_backend_lacks(self) -> None:
+        run = build_request(runtime.envelope(add.module_path, {"args": [1, 2]}, queue="queue_1")).send_sync()
+        with patch.object(add.get_backend(), "queues", {"default"}):
+            assert add.get_result(run.id).args == [1, 2]
+
     def test_sender_cannot_name_another_task(self) -> None:
         with pytest.raises(PayloadInvalid, match="task"):
             runtime.envelope(add.module_path, {"task": fail.module_path, "args": [], "kwargs": {}})

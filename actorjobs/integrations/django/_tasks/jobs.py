@@ -51,7 +51,14 @@ from actorjobs.integrations.django._tasks.api import (
     task_finished,
     task_started,
 )
-from actorjobs.integrations.django._tasks.arguments import task_limit, task_optional_fields, task_uniqueness
+from actorjobs.integrations.django._tasks.arguments import (
+    bind_arguments,
+    find_stored_defaults,
+    has_secret_parameter,
+    task_limit,
+    task_optional_fields,
+    task_uniqueness,
+)
 from actorjobs.integrations.django._tasks.options import OPTIONS
 
 ANY_TASK = "django:task"
@@ -125,7 +132,7 @@ def _build_job(task: Task[..., Any]) -> Definition:
     definition = get_definition(
         job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform)
     )
-    payload = _build_payload(task.module_path)
+    payload = _TaskPayload(task)
     # The unique key omits a value that equals its default, but `perform` does not have the task's parameters.
     payload.optional_fields = task_optional_fields(task.func)
     return replace(
@@ -137,12 +144,30 @@ def _build_job(task: Task[..., Any]) -> Definition:
     )
 
 
-def _build_payload(path: str) -> ParametersPayload:
-    """Return a schema in which a sender can omit any field, but cannot name another task."""
-    field = partial(Parameter, kind=Parameter.KEYWORD_ONLY)
-    task = field("task", annotation=cast("Any", Literal)[path], default=path)
-    args = field("args", annotation=list[Any], default=[])
-    return ParametersPayload([task, args, field("kwargs", annotation=dict[str, Any], default={})])
+class _TaskPayload(ParametersPayload):
+    """A schema in which a sender can omit any field, but cannot name another task."""
+
+    def __init__(self, task: Task[..., Any]) -> None:
+        field = partial(Parameter, kind=Parameter.KEYWORD_ONLY)
+        path = field("task", annotation=cast("Any", Literal)[task.module_path], default=task.module_path)
+        args = field("args", annotation=list[Any], default=[])
+        super().__init__([path, args, field("kwargs", annotation=dict[str, Any], default={})])
+        self._task = task
+
+    def encode(self, value: object) -> Any:
+        """Validate a raw JSON object, and return it as `enqueue()` would store it."""
+        payload = super().encode(value)
+        return super().encode(payload | normalize_arguments(self._task, payload["args"], payload["kwargs"]))
+
+
+def normalize_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `args` and `kwargs` to store, by name if an option or redaction needs it."""
+    options: JobOptions = getattr(task.func, OPTIONS, JobOptions())
+    needs_names = options.get("unique") or options.get("plaintext_fields")
+    if needs_names or (args and has_secret_parameter(task.func)):
+        passed = bind_arguments(task.func, task.takes_context, args, kwargs)
+        return {"args": [], "kwargs": find_stored_defaults(task.func, options) | passed}
+    return {"args": args, "kwargs": kwargs}
 
 
 def convert_priority(priority: int) -> int:
