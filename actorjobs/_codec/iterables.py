@@ -32,6 +32,16 @@ def with_lists(schema: Any) -> Any:
     return copied
 
 
+def read_iterators(value: Any) -> Any:
+    """Copy plain data with its iterators as lists, because each member of a union reads them."""
+    kind: Any = value.__class__
+    if issubclass(kind, Iterator):
+        return list(map(read_iterators, value))
+    if kind is dict:
+        return {key: read_iterators(item) for key, item in value.items()}
+    return kind(map(read_iterators, value)) if kind in (list, tuple) else value
+
+
 def materialize(value: Any) -> Any:
     """Return the value with each lazy iterable replaced by a list.
 

@@ -25,7 +25,7 @@ from pydantic.errors import PydanticInvalidForJsonSchema
 from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaValidator
 
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
-from actorjobs._codec.iterables import ConsumedIterator, materialize, with_lists
+from actorjobs._codec.iterables import ConsumedIterator, materialize, read_iterators, with_lists
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
 from actorjobs._codec.secret_fields import no_repr_fields, secret_fields, walk_types
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE
@@ -375,7 +375,7 @@ class TypeCodec:
     def conform(self, value: object) -> Any:
         """Validate a Python value, coercing it to the type by Pydantic's rules."""
         try:
-            return self._validator.validate_python(value)
+            return self._validator.validate_python(read_iterators(value) if self._has_iterables else value)
         except Exception as failure:  # Validators are user code and may raise anything.
             raise self._validation_error(failure) from None
 

@@ -73,6 +73,11 @@ def test_iterable_arrives_as_a_list_on_every_dispatch(shape: str) -> None:
             assert read(codec.decode(text)) == [1, 2]
 
 
+def test_union_does_not_exhaust_an_iterator() -> None:
+    codec = TypeCodec(dict[str, Iterable[int] | Iterable[str]], what="payload")
+    assert codec.conform({"ids": iter("ab")}) == {"ids": ["a", "b"]}
+
+
 def test_record_in_an_untyped_result() -> None:
     assert TypeCodec(Any, what="result", allow_untyped=True).encode_text(Record([1])) == '{"ids":[1]}'
 
