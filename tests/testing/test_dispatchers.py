@@ -194,6 +194,8 @@ def test_expected_values_are_serialized_as_in_a_dispatch() -> None:
         receipt.options(**options).dispatch_sync(order, 5)
     recorded.assert_dispatched(receipt, {"order": order, "total": 5}, times=1, **options)
     recorded.assert_dispatched(receipt, {"order": order, "total": ANY, "copies": 1}, queue=ANY)
+    recorded.assert_dispatched(receipt, {"order": order, "total": ANY})
+    recorded.assert_dispatched(receipt, {"total": ANY}, times=0)
     recorded.assert_dispatched("receipt", {"order": order, "total": Decimal(5), "copies": 1})
     recorded.assert_dispatched(receipt, {"order": order, "total": 6}, times=0)
     with pytest.raises(aj.InvalidOption, match="Did you mean 'queue'"):
