@@ -206,7 +206,7 @@ def test_explains_a_running_run(run: Run, changes: Any, workers: list[WorkerInfo
         (
             RunState.DEAD_LETTERED,
             {"reason": "exhausted", "max_attempts": 1, "failures": 1, "errors": (ErrorInfo(name="E", message=""),) * 2},
-            "it failed once.",
+            "it has no retries left.",
         ),
         (RunState.DEAD_LETTERED, {"reason": "poison"}, "its worker died"),
         (

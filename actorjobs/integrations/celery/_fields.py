@@ -19,8 +19,10 @@ def encode_value(value: Any) -> Any:
     """Convert a value to Celery's JSON. Converting it again changes nothing."""
     try:
         return json.loads(dumps(_OMITTED if value is ... else value))
-    except TypeError as error:
-        raise ValueError(f"Expected a value that Celery can serialize as JSON. {error}") from None
+    except TypeError:  # A message that named the type would resemble `str(value)`, and be redacted.
+        raise ValueError(
+            "Expected a value that Celery can serialize as JSON, such as an ID, a list or a dict."
+        ) from None
 
 
 def decode_value(value: Any) -> Any:

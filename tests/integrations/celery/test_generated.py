@@ -59,7 +59,7 @@ def test_dispatch_accepts_the_arguments_of_delay(tmp_path: Path) -> None:
                     await job.dispatch(object())
                 except aj.PayloadInvalid as error:
                     seen.append(str(error))
-                assert "payload.ids" in seen[0], seen
+                assert "payload.ids" in seen[0] and "Celery can serialize" in seen[0], seen
     """
     check(code, tmp_path)
 
@@ -104,6 +104,8 @@ def test_retries_are_failed_attempts_that_celery_controls(tmp_path: Path) -> Non
                 run = await handle.run()
                 assert run.state == "dead_lettered"
                 assert [error.name for error in run.errors] == ["Retry", "KeyError", "OSError", "OSError"], run.errors
+                explanation = await harness.runtime.runs.explain(run.id)
+                assert explanation.reasons[0].endswith("after 4 attempts: it has no retries left.")
                 await harness.runtime.runs.retry(run.id)
                 await harness.advance(10)
                 assert seen == [0, 1, 2, 3, 3], seen
