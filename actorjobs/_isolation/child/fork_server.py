@@ -30,6 +30,7 @@ from actorjobs._isolation import child_guard, forking, lifeline
 from actorjobs._isolation.child import main as child
 from actorjobs._isolation.child.pipe import Pipe
 from actorjobs._isolation.process_state import flush_files
+from actorjobs._support import platform
 from actorjobs._support.framework_hooks import before_fork
 
 STATUS: Final = struct.Struct("?i")
@@ -42,6 +43,7 @@ _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGPIPE)
 
 def main(fd: int, lifeline_fd: int) -> None:
     """Import the application in a new interpreter, and serve if forking is safe."""
+    platform.reset_sigterm_in_forks()  # The application may use a process pool while it is imported.
     lifeline.attach(lifeline_fd)
     child_guard.enter_child()
     pipe = Pipe(fd)

@@ -37,7 +37,12 @@ DRAIN_TIMEOUT: Final = 0.5
 """Seconds to keep reading after a child exits, if its forks hold the pipe open."""
 
 _CHILD_MODULE: Final = "actorjobs._isolation.child.main"
-_BOOTSTRAP_CODE: Final = "import sys; sys.path[:] = sys.argv[1:]; from {module} import main; main(*{arguments})"
+_BOOTSTRAP_CODE: Final = (
+    "import sys; sys.path[:] = sys.argv[1:]; "
+    # The imports can take seconds, during which a process manager may signal every process.
+    "import signal; signal.signal(signal.SIGTERM, lambda *_: None); "
+    "from {module} import main; main(*{arguments})"
+)
 _HINTS: Final = {"SIGKILL": " (probably out of memory)", "SIGXCPU": " (it exceeded its cpu= limit)"}
 
 

@@ -89,3 +89,26 @@ def test_sigterm_to_every_process_is_graceful(shell: Shell, cli: Cli, options: l
     (shell.directory / "release").touch()
     assert worker.wait(60) == 0
     assert cli.json("runs", "show", run["id"])["run"]["state"] == "succeeded"
+
+
+STARTING_APP = """
+import asyncio, signal
+import actorjobs as aj
+
+@aj.job("isolated", isolation="process", retry=aj.Retry(1))
+def isolated() -> None: ...
+
+async def main():
+    async with aj.Runtime(jobs=[isolated]):
+        await (await isolated.dispatch()).result()
+
+if __name__ == "__main__":
+    asyncio.run(main())
+else:
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_sigterm_spares_a_process_that_is_still_importing(shell: Shell) -> None:
+    (shell.directory / "shop.py").write_text(STARTING_APP)
+    subprocess.run([sys.executable, "shop.py"], cwd=shell.directory, env=shell.environment, check=True)
