@@ -32,6 +32,16 @@ def with_lists(schema: Any) -> Any:
     return copied
 
 
+def find_nodes(schema: Any, *types: str) -> Iterator[Any]:
+    """Yield the outermost nodes of a core schema that have one of the types."""
+    kind: Any = schema.__class__
+    if kind is dict and schema.get("type") in types:
+        yield schema
+    elif kind in (dict, list, tuple):
+        for child in schema.values() if kind is dict else schema:
+            yield from find_nodes(child, *types)
+
+
 def read_iterators(value: Any) -> Any:
     """Copy plain data with its iterators as lists, because each member of a union reads them."""
     kind: Any = value.__class__

@@ -25,9 +25,10 @@ from pydantic.errors import PydanticInvalidForJsonSchema
 from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaValidator
 
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
-from actorjobs._codec.iterables import ConsumedIterator, materialize, read_iterators, with_lists
+from actorjobs._codec.iterables import ConsumedIterator, find_nodes, materialize, read_iterators, with_lists
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
 from actorjobs._codec.secret_fields import no_repr_fields, secret_fields, walk_types
+from actorjobs._codec.sets import sort_sets
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, MAX_SIZE
 from actorjobs._codec.validation_errors import explain
 from actorjobs._compat.pydantic import compile_schema
@@ -200,6 +201,8 @@ def _parse_exact_int(digits: str) -> int:
 
 
 _USE_ITERABLE = "Declare a list or an Iterable instead."
+_COLLECTIONS = ("list", "tuple", "set", "frozenset", "deque", "definition-ref")
+"""The core schema types that may consume an iterator."""
 _SUSPECT_MARKERS = (b"null", b"\\u0000", b"***")
 """Byte sequences that may indicate NaN, a NUL character, or a redacted secret."""
 
@@ -244,6 +247,9 @@ class TypeCodec:
                 raise InvalidOption(f"The type declared for {what} cannot contain a Generator. {_USE_ITERABLE}")
             self._dump = compile_schema(SchemaSerializer, schema).to_python
             self._validator = compile_schema(SchemaValidator, schema)
+        self._has_sets = any(find_nodes(schema, "set", "frozenset"))
+        unions = list(find_nodes(schema, "union"))
+        self._reads_iterators = self._has_iterables or any(find_nodes(unions, *_COLLECTIONS))
         self._may_change = RoundTripRisk(schema)
         self._allow_untyped = allow_untyped and self._may_change.has_untyped_parts
         self._secret_names = _secret_names(adapter, what)
@@ -288,6 +294,11 @@ class TypeCodec:
             )
         if self._may_change:
             self._check_unchanged(value, received)
+        if self._has_sets and (ordered := sort_sets(value, written)) != written:
+            with suppress(self._error):  # Keep the order if it matters, as it may with a custom serializer.
+                ordered_raw = orjson.dumps(ordered)
+                self._check_unchanged(received, self.decode(ordered_raw))
+                return ordered, ordered_raw.decode()
         return written, raw.decode()
 
     def _materialize(self, value: object) -> Any:
@@ -339,7 +350,7 @@ class TypeCodec:
         Returns:
             The JSON text of each value.
         """
-        if self._has_iterables:
+        if self._has_iterables or self._has_sets:
             return encode_each(lambda value: self.encode(value)[1], values)
         with suppress(Exception):  # The fallback below raises the error again, with the index of the invalid value.
             written = self._list_adapter.serializer.to_python(
@@ -375,7 +386,7 @@ class TypeCodec:
     def conform(self, value: object) -> Any:
         """Validate a Python value, coercing it to the type by Pydantic's rules."""
         try:
-            return self._validator.validate_python(read_iterators(value) if self._has_iterables else value)
+            return self._validator.validate_python(read_iterators(value) if self._reads_iterators else value)
         except Exception as failure:  # Validators are user code and may raise anything.
             raise self._validation_error(failure) from None
 

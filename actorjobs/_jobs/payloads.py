@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 
 from actorjobs._codec import LIMITS, TypeCodec, decode, encode_each
 from actorjobs._codec.secret_fields import get_fields
+from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.options.unique import digest_default
 from actorjobs._support.annotations import resolve_alias
@@ -391,7 +392,7 @@ def digest_defaults(defaults: Iterable[tuple[str, Any]]) -> dict[str, str]:
     digests: dict[str, str] = {}
     for path, default in defaults:
         try:
-            digest = digest_default(to_jsonable_python(default, by_alias=False))
+            digest = digest_default(sort_sets(default, to_jsonable_python(default, by_alias=False)))
         except (TypeError, ValueError):  # The field has no constant default that is valid JSON.
             digest = ""
         digests[path] = digest if digests.get(path, digest) == digest else ""

@@ -14,6 +14,7 @@ from pydantic_core import to_jsonable_python
 
 from actorjobs._codec import decode
 from actorjobs._codec.iterables import ConsumedIterator, materialize
+from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.options.spec import DISPATCH_CHECKS
@@ -177,7 +178,10 @@ def _serialize(job: Any, payload: Any) -> list[Any]:
     """Return the payload as plain JSON and, if the job accepts it, as a dispatch stores it."""
     with suppress(ConsumedIterator):
         payload = materialize(payload)
-    forms = [_to_json(payload)]
+    written = _to_json(payload)
+    forms = [sort_sets(payload, written)]
+    if written not in forms:  # A set that is passed for a list keeps its order.
+        forms.append(written)
     # A job's name has no schema, and a payload with `mock.ANY` is not valid.
     with suppress(InvalidOption, PayloadInvalid):
         schema = (getattr(job, "_signature", None) or get_definition(job)).payload
@@ -186,7 +190,7 @@ def _serialize(job: Any, payload: Any) -> list[Any]:
                 forms.append(schema.partial.defaults(schema.fields) | forms[0])
             forms.append(decode(schema.bind_many([payload])[0]))
         elif not isinstance(payload, BaseModel):
-            forms.append(schema.encode(forms[0]))
+            forms.append(schema.encode(written))
     return forms
 
 

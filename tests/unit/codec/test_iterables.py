@@ -73,8 +73,9 @@ def test_iterable_arrives_as_a_list_on_every_dispatch(shape: str) -> None:
             assert read(codec.decode(text)) == [1, 2]
 
 
-def test_union_does_not_exhaust_an_iterator() -> None:
-    codec = TypeCodec(dict[str, Iterable[int] | Iterable[str]], what="payload")
+@pytest.mark.parametrize("union", [Iterable[int] | Iterable[str], list[int] | list[str], set[int] | list[str] | None])
+def test_union_does_not_exhaust_an_iterator(union: Any) -> None:
+    codec = TypeCodec(dict[str, union], what="payload")
     assert codec.conform({"ids": iter("ab")}) == {"ids": ["a", "b"]}
 
 
