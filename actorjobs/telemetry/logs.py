@@ -21,6 +21,7 @@ __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 
 _UNCONFIGURED = logging.WARNING - 1
 """A level that acts like WARNING, but shows that the application has not chosen one."""
+_HANDLER_NAME = "actorjobs.command"
 _URL_LOGGERS = ("httpx", "httpx2")
 """The loggers whose INFO records contain full URLs, including any tokens."""
 FORMATS: Final = ("text", "json")
@@ -135,6 +136,7 @@ class JsonFormatter(logging.Formatter):
 def configure_logs(level: int, log_format: str) -> None:
     """Log to stderr, at `level` for actorjobs and WARNING for the rest."""
     handler = logging.StreamHandler(sys.stderr)
+    handler.name = _HANDLER_NAME
     handler.addFilter(lambda record: not _is_printed_by_another(handler, record))
     handler.addFilter(AttemptFilter())
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=sys.stderr.isatty()))
@@ -153,6 +155,9 @@ def default_root_level(level: int) -> Generator[None]:
     basic_config = logging.basicConfig
 
     def basic_config_with_level(**options: Any) -> None:
+        has_destination = any(options.get(name) for name in ("filename", "handlers", "stream"))
+        if has_destination and [handler.name for handler in root.handlers] == [_HANDLER_NAME]:
+            options["force"] = True
         basic_config(**options)  # This does nothing without `force`, because the command has added a handler.
         if options.get("level") is not None:
             root.setLevel(options["level"])

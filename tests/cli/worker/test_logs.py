@@ -105,3 +105,18 @@ def test_info_records_of_handlers(shell: Shell, cli: Cli, level: str, configurat
     assert cli.json("runs", "show", run["id"])["run"]["state"] == "succeeded"
     assert output.count("Charging") == is_logged
     assert "token" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "destination", ["filename='log'", "handlers=[logging.FileHandler('log')]", "stream=open('log', 'a')"]
+)
+def test_basic_config_sets_the_destination(shell: Shell, cli: Cli, destination: str) -> None:
+    app = shell.directory / "shop.py"
+    app.write_text(LOGGING_APP)
+    cli.json("dispatch", "log", "{}")
+    app.write_text(
+        f"{LOGGING_APP}logging.basicConfig({destination}, level='INFO')\nlogging.basicConfig(filename='late')"
+    )
+    assert "Charging" not in shell("worker", "--burst").stderr
+    assert (shell.directory / "log").read_text().count("Charging") == 1
