@@ -87,6 +87,7 @@ def run(fd: int) -> None:
     # A process manager may signal every process, but the worker decides when a run stops.
     # Unlike SIG_IGN, a signal handler is not inherited by the programs that a run starts.
     signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    signal.signal(signal.SIGINT, lambda _number, _frame: None)
     platform.reset_sigterm_in_forks()
     _raise_oom_score()
     child_guard.enter_child()

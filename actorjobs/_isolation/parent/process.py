@@ -40,7 +40,7 @@ _CHILD_MODULE: Final = "actorjobs._isolation.child.main"
 _BOOTSTRAP_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[1:]; "
     # The imports can take seconds, during which a process manager may signal every process.
-    "import signal; signal.signal(signal.SIGTERM, lambda *_: None); "
+    "import signal; signal.signal(signal.SIGTERM, lambda *_: None); signal.signal(signal.SIGINT, lambda *_: None); "
     "from {module} import main; main(*{arguments})"
 )
 _HINTS: Final = {"SIGKILL": " (probably out of memory)", "SIGXCPU": " (it exceeded its cpu= limit)"}

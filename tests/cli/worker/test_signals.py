@@ -42,6 +42,10 @@ def hold() -> None:
     pathlib.Path("started").touch()
     while not os.path.exists("release"):
         time.sleep(0.01)
+    received = []
+    signal.signal(signal.SIGINT, lambda *_: received.append(True))
+    signal.raise_signal(signal.SIGINT)
+    assert received
 
 runtime = aj.Runtime(jobs=[plain, isolated, hold], grace=60)
 
@@ -72,20 +76,21 @@ def test_sigterm_ends_a_fork_of_an_embedded_worker(shell: Shell) -> None:
     assert output == f"{-signal.SIGTERM}\n"
 
 
-def terminate_descendants(pid: int) -> None:
+def terminate_descendants(pid: int, number: int) -> None:
     for child in children_of(pid):
-        terminate_descendants(child)
-        os.kill(child, signal.SIGTERM)
+        terminate_descendants(child, number)
+        os.kill(child, number)
 
 
 @pytest.mark.parametrize("options", [[], ["--max-memory=10000"]], ids=["single", "supervised"])
-def test_sigterm_to_every_process_is_graceful(shell: Shell, cli: Cli, options: list[str]) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_to_every_process_is_graceful(shell: Shell, cli: Cli, options: list[str], number: int) -> None:
     run = cli.json("dispatch", "hold", "{}")
     worker = shell.start("worker", *options)
     wait_for((shell.directory / "started").exists)
-    worker.terminate()
+    worker.send_signal(number)
     wait_until_stopping(worker)
-    terminate_descendants(worker.pid)
+    terminate_descendants(worker.pid, number)
     (shell.directory / "release").touch()
     assert worker.wait(60) == 0
     assert cli.json("runs", "show", run["id"])["run"]["state"] == "succeeded"
@@ -106,9 +111,10 @@ if __name__ == "__main__":
     asyncio.run(main())
 else:
     signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGINT)
 """
 
 
-def test_sigterm_spares_a_process_that_is_still_importing(shell: Shell) -> None:
+def test_signals_spare_a_process_that_is_still_importing(shell: Shell) -> None:
     (shell.directory / "shop.py").write_text(STARTING_APP)
     subprocess.run([sys.executable, "shop.py"], cwd=shell.directory, env=shell.environment, check=True)
