@@ -348,14 +348,14 @@ class RuntimeSession(Client):
         from actorjobs._worker.idle import IdleCheck
         from actorjobs._worker.scheduler import Scheduler
 
-        for name, reason in startup_errors.items():
-            logger.error("Skipping %s: %s", name, reason)
         services = self.services
         await self._register_jobs(worker=True)
         await self.store.workers.save_scripts()
         if self._metering is not None:
             await export_baseline(self._options.meter_provider)
         isolated_runner = self._new_isolated_runner(queues)
+        for name, reason in startup_errors.items():  # A fatal error has been raised by now.
+            logger.error("Skipping %s: %s", name, reason)
         actors: dict[str, Callable[[], Actor]] = {name: queue.actor for name, queue in queues.items() if queue.actor}
         for name, queue in queues.items():
             if isolated_runner is not None and queue.process is not None:

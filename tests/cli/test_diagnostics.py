@@ -178,7 +178,7 @@ APP_WITH_STARTUP_ERRORS = """
 def test_startup_errors_are_reported_and_other_jobs_still_run(shell: Shell, cli: Cli) -> None:
     (shell.directory / "other.py").write_text(textwrap.dedent(APP_WITH_STARTUP_ERRORS), encoding="utf-8")
     assert cli.json("check", "other:runtime", status=1)["startup_errors"].keys() == {"job build", "schedule elsewhere"}
-    assert "Error: job build will be disabled: A child process must import the job" in cli("check", "other:runtime")[2]
+    assert "Error: job build cannot run: A child process must import the job" in cli("check", "other:runtime")[2]
     disabled_id = cli.json("dispatch", "build", "{}", "--app", "other:runtime")["id"]
     run_id = cli.json("dispatch", "good", "{}", "--app", "other:runtime")["id"]
     # No worker is running yet.

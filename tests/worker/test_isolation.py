@@ -725,7 +725,9 @@ def test_middleware_from_the_main_script_runs_only_in_the_child(sqlite_url: str,
     assert output.splitlines() == ["inner True", "outer True"]
 
 
-async def test_unpicklable_middleware_stops_only_a_worker_with_children(sqlite_url: str) -> None:
+async def test_unpicklable_middleware_stops_only_a_worker_with_children(
+    sqlite_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def local(ctx: aj.JobContext, call_next: Any) -> Any:
         return await call_next()
 
@@ -735,6 +737,7 @@ async def test_unpicklable_middleware_stops_only_a_worker_with_children(sqlite_u
     for queue in ("default", "models"):
         with pytest.raises(aj.InvalidOption, match=r"Expected middleware= to be picklable.*local"):
             await runtime.open(only={queue: None})
+    assert "Skipping" not in caplog.text
     await runtime.open(only={"plain": None})
     await runtime.close()
 

@@ -51,7 +51,7 @@ def check(
     else:
         _print_report(runtime, report, against_pending=against_pending, outdated=outdated is not None)
         for component, error in startup_errors.items():
-            print_error(f"Error: {component} will be disabled: {error}")
+            print_error(f"Error: {component} cannot run: {error}")
         for violation in violations:
             print_error(f"{violation.path}:{violation.line}: {violation.message}")
         if violations:
