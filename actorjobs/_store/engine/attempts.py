@@ -296,6 +296,11 @@ class Attempts:
             lambda connection: [_sanitize_claim(row) for row in connection.execute(query).mappings()]
         )
 
+    async def list_owned(self, owner: str) -> dict[str, int]:
+        """Return the attempt numbers of a worker's running runs, by run ID."""
+        query = select(runs.c.id, runs.c.attempt).where(runs.c.claimed_by == owner, as_indexed(RUNNING_SQL))
+        return await self._context.database.read(lambda connection: dict(map(tuple, connection.execute(query))))
+
     async def find_owned(self, owner: str, claimed: Mapping[str, int]) -> set[str]:
         """Return the runs that a worker still owns, given their attempt numbers by run ID."""
         rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))

@@ -189,7 +189,7 @@ class Reconciler:
         before = get_running()
         if owner is None:
             return
-        rows = {claim.run_id: claim for claim in await self._store.attempts.running(owner)}
+        rows = await self._store.attempts.list_owned(owner)
         # The absence of a row proves nothing, because a lagging standby may not have the claim yet.
         missing = {run_id: attempt for run_id, attempt in before.items() & get_running().items() if run_id not in rows}
         owned = await self._store.attempts.find_owned(owner, missing) if missing else set[str]()
@@ -198,10 +198,9 @@ class Reconciler:
             if after.get(run_id) == attempt and run_id not in owned:
                 cancel_lost(run_id)
         now = self._clock.monotonic()
-        orphaned = {
-            (claim.run_id, claim.attempt): claim for claim in rows.values() if after.get(claim.run_id) != claim.attempt
-        }
-        self._orphans = {key: self._orphans.get(key, now) for key in orphaned}
-        overdue = [orphaned[key] for key, since in self._orphans.items() if now - since >= ORPHANED_AFTER_SECONDS]
+        self._orphans = {key: self._orphans.get(key, now) for key in rows.items() - after.items()}
+        overdue = {key for key, since in self._orphans.items() if now - since >= ORPHANED_AFTER_SECONDS}
         if overdue and not self._lease.is_draining:  # A draining worker keeps its deferred runs until it exits.
-            await self._store.attempts.settle([release_claim(claim) for claim in overdue], skip_locked=True)
+            claims = await self._store.attempts.running(owner)
+            released = [release_claim(claim) for claim in claims if (claim.run_id, claim.attempt) in overdue]
+            await self._store.attempts.settle(released, skip_locked=True)
