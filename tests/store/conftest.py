@@ -25,6 +25,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def disable_slow_scan_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep claims on a busy machine from counting as slow and skipping rows before the scan cursor."""
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", math.inf)
+    monkeypatch.setattr(scan_cursor, "CHEAP_SECONDS", math.inf)
 
 
 @pytest.fixture

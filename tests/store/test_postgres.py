@@ -19,6 +19,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from actorjobs._jobs.options.unique import Unique
+from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
 from actorjobs._store.backends.postgres import database as postgres
 from actorjobs._store.backends.postgres import failover
@@ -516,6 +517,17 @@ async def test_late_commit_is_found_by_next_full_scan(
         while not (claims := await take(store)):
             await asyncio.sleep(0.05)
     assert [claim.run_id for claim in claims] == [late.run_id]
+
+
+async def test_claim_from_the_cursor_asks_for_a_full_scan(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan_cursor, "CHEAP_SECONDS", 0.0)
+    monkeypatch.setattr(scan_cursor, "SERVER_SHARE", 1e-9)
+    request = ClaimRequest(queue=QUEUE, jobs={JOB: 1}, limit=1, include_next_due=False)
+    [full] = await store.attempts.claim_due([request], "worker")
+    [from_cursor] = await store.attempts.claim_due([request], "worker")
+    assert (full.next_due, full.is_deferred) == (None, False)
+    assert from_cursor.is_deferred
+    assert from_cursor.next_due is not None
 
 
 async def test_notifications_include_their_queue(stores: Stores, store: Store, postgres_url: str) -> None:

@@ -89,3 +89,16 @@ def test_late_commit_moves_cursor_back() -> None:
     assert scan(cursor, time, seconds=SLOW_SECONDS * 2, due=[(0, late)] * 20)
     search = cursor.begin()
     assert (search.is_complete, search.since) == (False, [late - SLACK])
+
+
+@pytest.mark.parametrize(("server_seconds", "repeat_in"), [(0.0001, None), (0.005, pytest.approx(0.15))])
+def test_time_on_the_server_decides_regardless_of_latency(server_seconds: float, repeat_in: float | None) -> None:
+    time = FakeMonotonic()
+    cursor = ScanCursor(monotonic=time)
+    search = cursor.begin()
+    time.now += 0.1
+    cursor.end(search, [], NOON, server_seconds=server_seconds)
+    search = cursor.begin()
+    assert (search.is_complete, cursor.repeat_in(search)) == (repeat_in is None, repeat_in)
+    time.now += 0.2
+    assert cursor.begin(allow_full_scan=False).is_complete

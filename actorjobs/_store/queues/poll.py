@@ -45,13 +45,16 @@ _MORE = "?"
 
 
 @cache
-def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bool) -> TextClause:
+def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bool, is_full_scan: bool) -> TextClause:
     """Build a query that returns `(kind, name, text, number, at)` rows.
 
     The row of kind "now" carries the database time. Finding due runs takes one index
-    seek per queue and priority, starting at `:since`. Queues with partitioned runs are
-    reported only if `:is_full_scan` is 1. If `:has_all` is 1, the query covers all queues
-    instead of only `:queues`.
+    seek per queue and priority, starting at `:since`. If `:has_all` is 1, the query covers
+    all queues instead of only `:queues`.
+
+    Only a full scan reads the index ranges in which a long transaction leaves dead entries.
+    Any other scan discovers no queues with partitioned runs, and checks only the runs in
+    `:ids` for cancellations.
 
     `with_partitions` adds the rows that `PartitionSnapshot` needs: the partitions of
     the queues in `:limited`, and the states of the limit keys in `:keys`.
@@ -74,7 +77,7 @@ def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bo
     has_partitions = " OR ".join(f"{_last_partition_sql(syntax, source)} > ''" for source in sources.values())
     with_clause = ""
     limited = f"""SELECT 'partition_key', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
-  WHERE {is_polled} AND :is_full_scan = 1 AND ({has_partitions})"""
+  WHERE {is_polled} AND {int(is_full_scan)} = 1 AND ({has_partitions})"""
     if with_partitions:
         is_limited = syntax.in_list.format(column="q.name", name="limited")
         with_clause = "WITH RECURSIVE " + ", ".join(
@@ -89,6 +92,9 @@ UNION ALL {" UNION ALL ".join(partitions)}
 UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) {RUNNING_LIMITED_SQL}
 UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
   WHERE namespace = :ns AND {syntax.in_list.format(column="name", name="keys")}"""
+    is_owned = f"claimed_by = :owner AND {RUNNING_SQL}"
+    if not is_full_scan:  # The CASE keeps the planner on the primary key.
+        is_owned = f"{syntax.in_ids} AND CASE WHEN {is_owned} THEN 1 ELSE 0 END = 1"
     sql = f"""{with_clause}
 SELECT 'now' AS kind, '' AS name, '' AS text, 0 AS number, {"NULL" if binds_time else now} AS at
 UNION ALL SELECT 'due', d.name, NULL, 0, min(d.at) FROM ({due}) d WHERE d.at IS NOT NULL GROUP BY d.name
@@ -96,16 +102,16 @@ UNION ALL {limited}
 UNION ALL SELECT CASE WHEN is_paused THEN 'paused' ELSE 'scaled' END, name, reason, concurrency, NULL
   FROM actorjobs_queues WHERE namespace = :ns AND (is_paused OR concurrency IS NOT NULL)
 UNION ALL SELECT 'limit', name, rule, 0, NULL FROM actorjobs_limit_settings WHERE namespace = :ns
-UNION ALL SELECT 'cancel', {syntax.id_text}, '', CASE WHEN cancel_forced_at IS NULL THEN 0 ELSE 1 END, NULL
-  FROM actorjobs_runs WHERE claimed_by = :owner AND {RUNNING_SQL} AND cancel_requested_at IS NOT NULL
-UNION ALL SELECT 'reconcile', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
-  WHERE claimed_by = :owner AND {RUNNING_SQL})
+UNION ALL SELECT 'running', canceled_id, '', is_forced, NULL FROM (
+  SELECT DISTINCT CASE WHEN cancel_requested_at IS NULL THEN '' ELSE {syntax.id_text} END AS canceled_id,
+    CASE WHEN cancel_forced_at IS NULL THEN 0 ELSE 1 END AS is_forced
+  FROM actorjobs_runs WHERE {is_owned}) owned
 UNION ALL SELECT 'dead', '', '', 0, NULL FROM actorjobs_workers WHERE id = :owner AND died_at IS NOT NULL
 UNION ALL SELECT 'rescue', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_workers
   WHERE namespace = :ns AND id <> :owner AND died_at IS NULL)
 UNION ALL SELECT 'schedules', '', '', 0, min(due_at) FROM actorjobs_schedules WHERE namespace = :ns
 UNION ALL SELECT 'expiry', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
-  WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at <= {now})
+  WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at BETWEEN :since AND {now})
 UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one
   WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies) OR {HAS_WAITS_SQL}
   OR EXISTS (SELECT 1 FROM actorjobs_batches WHERE namespace = :ns AND state IN ('open', 'running'))"""

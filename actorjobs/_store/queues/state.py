@@ -55,6 +55,8 @@ class QueueStore(Repository):
         self._cursor = ScanCursor(monotonic=context.pacing.stopwatch, full_scan_share=FULL_SCAN_SHARE)
         self._snapshot = PartitionSnapshot()
         """The last poll's snapshot. The next poll tracks its queues and keys."""
+        self._has_running = False
+        """Whether the last full scan found runs of this worker, which may include orphans."""
 
     async def declare(self, names: Sequence[str]) -> None:
         """Create the rows of these queues if they are missing."""
@@ -87,23 +89,30 @@ class QueueStore(Repository):
         return await self._context.database.write(work)
 
     @reads
-    def poll(self, connection: Connection, owner: str, names: Sequence[str] | None) -> PollResult:
+    def poll(
+        self, connection: Connection, owner: str, names: Sequence[str] | None, claimed: Sequence[str] = ()
+    ) -> PollResult:
         """Fetch due times, settings, cancellations and pending sweeps for a worker.
 
         Due times are reported for the queues in `names`, or for all queues if `names`
-        is `None`.
+        is `None`. Between full scans, only the runs in `claimed` are checked for cancellations.
         """
         dialect = self._context.dialect
         clock = self._context.clock
         search = self._cursor.begin()
         values = {"ns": self._context.namespace, "owner": owner, "queues": dialect.syntax.pack(names or ())}
-        values |= {"since": search.since[0], "is_full_scan": int(search.is_complete), "has_all": int(names is None)}
+        values |= {"since": search.since[0], "has_all": int(names is None)}
         values |= {
             "limited": dialect.syntax.pack(list(self._snapshot.partitions)),
             "keys": dialect.syntax.pack(list(self._snapshot.keys)),
         }
+        if not search.is_complete:
+            values["ids"] = dialect.syntax.pack_ids(claimed)
         statement = build_poll_query(
-            dialect.syntax, binds_time=dialect.binds_time, with_partitions=bool(self._snapshot.partitions)
+            dialect.syntax,
+            binds_time=dialect.binds_time,
+            with_partitions=bool(self._snapshot.partitions),
+            is_full_scan=search.is_complete,
         )
         rows = connection.execute(statement, values | dialect.time_parameters())
         entries: list[tuple[Any, ...]] = [tuple(row) for row in rows]
@@ -112,6 +121,10 @@ class QueueStore(Repository):
         now = clock.now() if dialect.binds_time else to_datetime(moment)
         self._cursor.end(search, (), now)
         result = PollResult(due={}, limited=set(), queues={}, limits={}, cancel={}, sweeps=set(), is_dead=False)
+        if search.is_complete:
+            self._has_running = any(entry[0] == "running" for entry in entries)
+        if self._has_running:
+            result.sweeps.add("reconcile")
         snapshot = PartitionSnapshot()
         for kind, name, text, number, at in entries:
             seconds = 0.0 if at is None else (to_datetime(at) - now).total_seconds()
@@ -132,8 +145,9 @@ class QueueStore(Repository):
                     result.limits[name] = row_to_setting({"name": name, "rule": text, "reason": None}).rule
                 case "dead":
                     result.is_dead = True
-                case "cancel":
-                    result.cancel[name] = bool(number)
+                case "running":
+                    if name:
+                        result.cancel[name] = bool(number)
                 case "now":
                     pass
                 case _:

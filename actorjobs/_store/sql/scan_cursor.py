@@ -22,6 +22,13 @@ SLOW_SECONDS = 0.02
 FULL_SCAN_INTERVAL = 1.0
 FULL_SCAN_SHARE = 0.1
 """The maximum fraction of time spent on full scans."""
+CHEAP_SECONDS = 0.0005
+"""The duration up to which every scan is a full scan, if the server has measured it.
+
+Unlike `SLOW_SECONDS`, it needs no allowance for the network or a busy event loop.
+"""
+SERVER_SHARE = 0.02
+"""The value of `FULL_SCAN_SHARE` for scans that the server has measured."""
 SLACK = timedelta(seconds=0.25)
 """The margin by which a scan starts before the cursor, to catch late commits."""
 
@@ -57,25 +64,33 @@ class ScanCursor:
         self._next_full_scan = 0.0
 
     def begin(self, *, allow_full_scan: bool = True, group_size: int = 1) -> Search:
-        """Start a scan, which begins at the cursor if the last full scan was slow.
+        """Start a scan, which begins at the cursor unless a full scan is due.
 
         Without `allow_full_scan`, a slow full scan is never repeated. Finding the runs
         before the cursor is then left to another caller. `group_size` is the number of
         scans that are sent together, and that therefore share the elapsed time.
         """
         now = self._monotonic()
-        is_complete = not self._is_slow or (allow_full_scan and now >= self._next_full_scan)
+        is_complete = now >= self._next_full_scan and (allow_full_scan or not self._is_slow)
         since = self._full_scan_start if is_complete else [position - SLACK for position in self._positions]
         return Search(since, is_complete, started_at=now, group_size=group_size)
 
-    def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
-        """Advance the cursor after a scan, and return whether the scan was slow.
+    def end(
+        self,
+        search: Search,
+        found: Iterable[tuple[int, datetime]],
+        now: datetime | None = None,
+        *,
+        server_seconds: float | None = None,
+    ) -> None:
+        """Advance the cursor after a scan, and schedule the next full scan.
 
         Args:
             search: The result of `begin`.
             found: The priority and due time of each run that the scan found.
             now: The store's time, if the scan found all due runs. The next scan can
                 then skip everything that was due when this scan began.
+            server_seconds: The duration of the scan, if the server has measured it.
         """
         elapsed = self._monotonic() - search.started_at
         latest = dict(sorted(found))
@@ -85,8 +100,28 @@ class ScanCursor:
             self._positions[priority] = position if search.is_complete else max(self._positions[priority], position)
         if now is not None:
             self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
-        is_slow = elapsed / search.group_size > SLOW_SECONDS
         if search.is_complete:
-            self._is_slow = is_slow
-            self._next_full_scan = search.started_at + max(FULL_SCAN_INTERVAL, elapsed / self._full_scan_share)
-        return is_slow
+            self._schedule_full_scan(search, elapsed, server_seconds)
+
+    def _schedule_full_scan(self, search: Search, elapsed: float, server_seconds: float | None) -> None:
+        if server_seconds is None:
+            self._is_slow = elapsed / search.group_size > SLOW_SECONDS
+            interval = elapsed / self._full_scan_share
+        else:
+            self._is_slow = server_seconds > SLOW_SECONDS
+            interval = server_seconds / SERVER_SHARE
+        if self._is_slow:
+            interval = max(FULL_SCAN_INTERVAL, interval)
+        elif server_seconds is None or server_seconds <= CHEAP_SECONDS:
+            interval = 0.0
+        self._next_full_scan = search.started_at + interval
+
+    def repeat_in(self, search: Search) -> float | None:
+        """Return the seconds until a full scan can find what this scan has skipped.
+
+        The result is `None` if it has skipped nothing, or if full scans are too slow to
+        repeat without a poll's evidence of a due run.
+        """
+        if search.is_complete or self._is_slow:
+            return None
+        return max(self._next_full_scan - self._monotonic(), 0.0)

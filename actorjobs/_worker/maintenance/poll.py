@@ -77,7 +77,9 @@ class Poller:
         owner = self.lease.owner
         for_all = self.lease.is_polling_leader and store.has_notifications
         self.maintenance.reported = None  # If the query fails, every maintenance task runs.
-        result = await store.queues.poll(owner or "", None if for_all else [pool.queue for pool in self.pools])
+        queues = None if for_all else [pool.queue for pool in self.pools]
+        claimed = [run_id for pool in self.pools for run_id in pool.load.claimed]
+        result = await store.queues.poll(owner or "", queues, claimed)
         self.maintenance.reported = result.sweeps
         if result.is_dead and owner is not None:
             self.lease.revoke(owner)

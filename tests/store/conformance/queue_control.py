@@ -9,6 +9,7 @@ import pytest
 from actorjobs._model.run import RunState
 from actorjobs._store.backends import mysql
 from actorjobs._store.records import QueueInfo, WorkerMetadata
+from actorjobs._store.sql import scan_cursor
 from actorjobs._store.store import Store
 from tests.store.conformance.support import (
     JOB,
@@ -92,6 +93,18 @@ class ControllingQueues(StoreFixtures):
         assert dict((await store.queues.poll(OWNER, [])).cancel) == {first.run_id: False, second.run_id: True}
         await end(store, first)
         assert dict((await store.queues.poll(OWNER, [])).cancel) == {second.run_id: True}
+
+    async def test_poll_between_full_scans_checks_only_claimed_runs(
+        self, store: Store, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", -1.0)
+        monkeypatch.setattr(scan_cursor, "FULL_SCAN_INTERVAL", 3600.0)
+        own, orphan, lost = [(await taken(store, owner)).run_id for owner in (OWNER, OWNER, "worker-2")]
+        await store.queues.poll(OWNER, [])
+        for run_id in (own, orphan, lost):
+            await cancel_run(store, run_id)
+        assert (await store.queues.poll(OWNER, [], [own, lost])).cancel == {own: False}
+        assert "reconcile" in (await store.queues.poll(OWNER, [], [])).sweeps
 
     async def test_poll_reports_due_times_and_needed_sweeps(self, store: Store) -> None:
         queues = [QUEUE, "later", "empty"]

@@ -13,6 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, NamedTuple
@@ -293,20 +294,23 @@ MAX_BACKOFF = 1.0
 def _build_claim(lost_attempts: str) -> str:
     """Build the claim statement, given the comparison operator for `lost_attempts`.
 
-    If `MAX_CONCURRENT_CLAIMS` other claims are running, the statement returns one row
-    of NULLs. The last column of every row is the queue.
+    Every row ends with the current time, the duration of the scan, and the queue. An empty
+    claim returns one row, whose other columns are NULL. If `MAX_CONCURRENT_CLAIMS` other
+    claims are running, the duration is NULL too.
 
     It does one index seek per priority, highest first, and stops at the limit. A single
     ordered scan would read every higher-priority run that is not due yet.
 
     The IDs are passed as an array instead of being joined. The planner expects the
     search to return one row, so with a million runs it would look up all IDs again per
-    row.
+    row. The limit is a subquery, because the server would otherwise plan every claim again
+    once many runs are waiting.
     """
     return f"""
 WITH turn AS MATERIALIZED (
   SELECT EXISTS (SELECT 1 FROM generate_series(1, {MAX_CONCURRENT_CLAIMS}) AS number WHERE pg_try_advisory_xact_lock(
-    hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_owned),
+    hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_owned,
+    clock_timestamp() AS at),
 due AS MATERIALIZED (
   SELECT one.id FROM generate_series(9, 0, -1) AS levels (priority) CROSS JOIN LATERAL (
     SELECT id FROM actorjobs_runs
@@ -316,15 +320,17 @@ due AS MATERIALIZED (
       AND (expires_at IS NULL OR expires_at > {{now}})
       AND lost_attempts {lost_attempts} {POISON_CANDIDATE_THRESHOLD} AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
-    ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
+    ORDER BY available_at LIMIT (SELECT CAST(:limit AS int)) FOR UPDATE SKIP LOCKED) one
   LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_owned FROM turn) THEN 0 ELSE :limit END)),
+scanned AS MATERIALIZED (SELECT ARRAY(SELECT id FROM due) AS ids, clock_timestamp() AS at),
 claimed AS (
   UPDATE actorjobs_runs r SET state = 'running', attempt = attempt + 1, claimed_at = {{now}}, claimed_by = :owner,
     attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
-  WHERE r.id = ANY (ARRAY(SELECT id FROM due))
+  WHERE r.id = ANY (CAST((SELECT ids FROM scanned) AS uuid[]))
   RETURNING {CLAIMED_SQL})
-SELECT claimed.*, CAST(:queue AS varchar) AS requested
-FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_owned
+SELECT claimed.*, {{now}} AS now, CASE WHEN is_owned THEN date_part('epoch', scanned.at - turn.at) END AS seconds,
+  CAST(:queue AS varchar) AS requested
+FROM turn CROSS JOIN scanned LEFT JOIN claimed ON true
 """
 
 
@@ -347,7 +353,7 @@ _NEXT = f"""
 SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
   EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue
     AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL}
-    AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates, {{now}} AS now
+    AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates
 FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
   SELECT available_at AS due FROM actorjobs_runs
   WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = levels.priority AND {WAITING_SQL}
@@ -601,9 +607,16 @@ class PostgresDialect(Dialect):
         }
         empty = [queue for queue in searches if queue not in results]
         later = fetch_many(connection, self._next, [where | {"queue": queue} for queue in empty]) if empty else []
-        for queue, (next_due, has_poison_candidates, now) in zip(empty, later, strict=True):
-            self._cursors[namespace, queue, False].end(searches[queue], (), now)
+        for queue, (next_due, has_poison_candidates) in zip(empty, later, strict=True):
             results[queue] = ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+        for request in requests:
+            result = results[request.queue]
+            delay = self._cursors[namespace, request.queue, request.poison_candidates].repeat_in(
+                searches[request.queue]
+            )
+            if delay is not None:
+                next_due = delay if result.next_due is None else min(delay, result.next_due)
+                results[request.queue] = replace(result, next_due=next_due, is_deferred=True)
         return [results[queue] for queue in searches]
 
     def _read_claims(
@@ -611,26 +624,29 @@ class PostgresDialect(Dialect):
     ) -> ClaimResult | None:
         """Return the result of a claim, or `None` if it needs the queue's next due time."""
         backoff = self._backoffs.pop(request.queue, INITIAL_BACKOFF)
-        if len(rows) == 1 and not any(rows[0][:-1]):
+        *columns, now, seconds, _ = rows[0]
+        if seconds is None:
             self._backoffs[request.queue] = min(2 * backoff, MAX_BACKOFF)
             return ClaimResult(claims=(), next_due=backoff * random.uniform(0.2, 1.0))
         cursor = self._cursors[namespace, request.queue, request.poison_candidates]
-        claims = [row_to_claim(row) for row in rows]
+        claims = [row_to_claim(row) for row in rows] if any(columns) else []
+        cursor.end(
+            search,
+            ((claim.priority, claim.available_at) for claim in claims),
+            now if len(claims) < request.limit else None,
+            server_seconds=None if self.binds_time else seconds,  # In virtual time, machine speed must not matter.
+        )
         if claims or request.poison_candidates:
-            now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
-            cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), now)
             claims.sort(key=lambda claim: (-claim.priority, claim.available_at, claim.run_id))
             # A single run suggests that the queue is now empty. If there were several,
             # more may have arrived during the claim.
             expects_more = len(claims) > (0 if request.include_next_due or request.poison_candidates else 1)
             return ClaimResult(claims=claims, next_due=0.0 if expects_more else None)
-        # After a slow scan, query the next due time even if it was not requested. The
-        # query also returns the server's time, which is needed to advance the cursor.
-        return None if cursor.end(search, ()) or request.include_next_due else ClaimResult(claims=())
+        return None if request.include_next_due else ClaimResult(claims=())
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         where = {"ns": namespace, "queue": queue} | self.time_parameters()
-        [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
+        [(next_due, has_poison_candidates)] = connection.execute(self._next, where)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
     def set_keys(
