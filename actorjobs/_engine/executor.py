@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeVar
 
 from actorjobs import _codec as codec
@@ -25,11 +26,11 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
-from actorjobs._model.claims import Claim, Settlement
+from actorjobs._jobs.versions.parameters import fit_arguments
+from actorjobs._model.claims import Claim, PreviousAttempt, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
-from actorjobs._model.run import Attempt, CancelReason, ErrorInfo, Outcome, RunState
-from actorjobs._store.store import Store
+from actorjobs._model.run import CancelReason, ErrorInfo, RunState
 from actorjobs.errors import (
     ActorJobsError,
     EncryptionKeyMissing,
@@ -171,8 +172,10 @@ class Executor:
 
     async def _fit_arguments(self, attempt: RunningAttempt, definition: Definition) -> None:
         claim = attempt.claim
-        payload, constructor_args = await self.services.store.jobs.fit_arguments(
-            definition, claim.version, claim.payload, claim.constructor_args
+        jobs = self.services.store.jobs
+        load_defaults = partial(self.services.look_up, jobs.load_defaults)
+        payload, constructor_args = await fit_arguments(
+            load_defaults, definition, claim.version, claim.payload, claim.constructor_args
         )
         attempt.claim = replace(claim, payload=payload, constructor_args=constructor_args)
 
@@ -204,7 +207,7 @@ class Executor:
             random=self.services.random.random,
             failures=attempt.ctx.failures,
             elapsed=(attempt.now() - internals.failing_since(attempt.retrying_since)).total_seconds(),
-            may_restart_actor=is_restart and await restart_actors(self.services.store, attempt),
+            may_restart_actor=is_restart and await restart_actors(self.services, attempt),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
@@ -224,7 +227,7 @@ class Executor:
 
     async def _start_span(self, tracer: Tracer, claim: Claim, slot: Slot) -> AttemptSpan | None:
         try:
-            previous = await previous_attempt(self.services.store, claim)
+            previous = await previous_attempt(self.services, claim)
             return tracer.attempt(claim, actor=slot.name, previous=previous)
         except Exception:  # The row is corrupt, which will also fail the attempt itself.
             logger.exception("Failed to start a span for run %s (%s)", claim.run_id, claim.job)
@@ -290,29 +293,25 @@ def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     return failed(error)
 
 
-async def previous_attempt(store: Store, claim: Claim) -> Attempt | None:
+async def previous_attempt(services: Services, claim: Claim) -> PreviousAttempt | None:
     """Return the previous attempt, or `None` if there is none or it cannot be read."""
-    return next(iter(await _load_earlier_attempts(store, claim)), None)
+    if claim.attempt > 1:
+        with suppress(ActorJobsError, TimeoutError):
+            async with asyncio.timeout(ATTEMPT_LOOKUP_TIMEOUT):
+                return await services.look_up(services.store.earlier_attempts.find_previous, claim)
+    return None
 
 
-async def restart_actors(store: Store, attempt: RunningAttempt) -> bool:
+async def restart_actors(services: Services, attempt: RunningAttempt) -> bool:
     """Handle `RestartActor`, and return whether the attempt is exempt from counting as a failure.
 
     It is exempt unless the last attempt that started also ended with `RestartActor`.
     """
     attempt.slot.restarts_pool = True
     attempt.slot.needs_restart = True
-    earlier = await _load_earlier_attempts(store, attempt.claim)
-    started = (other for other in earlier if other.outcome is not Outcome.INTERRUPTED or other.error is not None)
-    last = next(started, None)
-    return last is None or last.outcome is not Outcome.INTERRUPTED
-
-
-async def _load_earlier_attempts(store: Store, claim: Claim) -> Sequence[Attempt]:
-    """Return the run's earlier attempts, newest first."""
+    claim = attempt.claim
     if claim.attempt > 1:
         with suppress(ActorJobsError, TimeoutError):
             async with asyncio.timeout(ATTEMPT_LOOKUP_TIMEOUT):
-                attempts = await store.runs.attempts(claim.run_id)
-                return [attempt for attempt in reversed(attempts) if attempt.number < claim.attempt]
-    return ()
+                return not await services.look_up(services.store.earlier_attempts.have_restarted_actor, claim.run_id)
+    return True

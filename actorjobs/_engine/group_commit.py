@@ -203,6 +203,21 @@ def group_calls(store: Store, name: str, commit: Commit[I, O]) -> Callable[[I], 
     return commit_one if store.is_external else GroupCommit(name, commit).put
 
 
+class GroupedLookup:
+    """The `Lookup` of a process, which uses at most one connection per kind of read.
+
+    Canceling a caller does not cancel the query, which would discard its connection.
+    """
+
+    def __init__(self) -> None:
+        self._groups: dict[object, GroupCommit[Any, Any]] = {}
+
+    def __call__(self, read: Commit[I, O], item: I) -> Awaitable[O]:
+        if read not in self._groups:
+            self._groups[read] = GroupCommit("lookups", read)
+        return self._groups[read].put(item)
+
+
 class GroupCommitWriter:
     """The group commits of one process."""
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult
+from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult, PreviousAttempt
 from actorjobs._model.poison import is_reset_by_progress
-from actorjobs._model.run import Attempt, Outcome
+from actorjobs._model.run import Outcome
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import StoreUnavailable
@@ -51,7 +51,7 @@ class PoisonCandidates:
     """A function that makes all pools check for work."""
     durations: Callable[[], Sequence[float]]
     """A function that returns the seconds for which each handler has been running."""
-    previous: Callable[[Claim], Awaitable[Attempt | None]]
+    previous: Callable[[Claim], Awaitable[PreviousAttempt | None]]
     """A function that returns the attempt before the claimed one."""
 
     def __post_init__(self) -> None:

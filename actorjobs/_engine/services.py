@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Protocol, TypeVar
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
@@ -14,6 +16,21 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.telemetry._tracing.tracer import Tracer
+
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
+
+
+class Lookup(Protocol):
+    """A function that reads one item together with those of concurrent callers.
+
+    `read` returns a result or an error for each item. It also identifies the group, so
+    it must be a method of a long-lived object.
+    """
+
+    def __call__(
+        self, read: Callable[[Sequence[ItemT]], Awaitable[Sequence[ResultT | Exception]]], item: ItemT
+    ) -> Awaitable[ResultT]: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -26,6 +43,8 @@ class Services:
     clock: Clock
     random: Random
     store: Store
+    look_up: Lookup
+    """The way to read from the store between a claim and its settlement."""
     notifier: Notifier
     events: Events
     tracer: Tracer

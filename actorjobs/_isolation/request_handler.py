@@ -77,7 +77,7 @@ class RequestHandler:
             case "journal" if self._journal is not None:
                 return await self._journal.handle(request)
             case "restart_actors":
-                return await restart_actors(self._services.store, self.attempt)
+                return await restart_actors(self._services, self.attempt)
             case "accept":
                 if request["trace"] is not None:
                     self._services.tracer.attach_context(request["trace"])

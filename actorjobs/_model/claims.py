@@ -16,6 +16,14 @@ from actorjobs._model.run import ErrorInfo, Outcome, parse_span_id, parse_trace_
 from actorjobs._support.frozen import frozen
 
 
+class PreviousAttempt(NamedTuple):
+    """The outcome and the span of the attempt before a claim."""
+
+    outcome: Outcome
+    trace_id: str | None
+    span_id: str | None
+
+
 class NextAttempt(NamedTuple):
     """The upcoming attempt of a waiting run, as named in a notification."""
 

@@ -14,10 +14,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
-from itertools import pairwise
 from typing import Any, Final, TypeAlias, cast
 
-from actorjobs._model.run import HistoryEntry, Outcome, RunState
+from actorjobs._model.run import HistoryEntry
 from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
 from actorjobs.errors import AttemptCanceled, AttemptTimedOut, Cancel, Fail, InvalidOption, Snooze, describe
@@ -326,23 +325,6 @@ class UncountedFailure(Snooze):
 
     It is for handlers that count their own retries, so the run's policy does not apply.
     """
-
-
-def measure_retry_time(history: Sequence[HistoryEntry], failures: int) -> timedelta:
-    """Return the time that counts toward `max_elapsed`, up to the last entry of a history.
-
-    Only the last `failures` failed attempts were charged to the run.
-    """
-    elapsed = timedelta()
-    for following, entry in pairwise(reversed(history)):
-        if entry.event == "reopened":
-            break
-        if entry.state is not RunState.SCHEDULED:
-            elapsed += following.at - entry.at
-        failures -= entry.event in (Outcome.FAILED, Outcome.TIMED_OUT)
-        if failures <= 0 and entry.event == "started":
-            break
-    return elapsed
 
 
 def find_deadline_start(history: Sequence[HistoryEntry], inserted_at: datetime, deadline: float) -> datetime:

@@ -25,7 +25,7 @@ from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.events import Dispatched, Events, Subscriber
-from actorjobs._engine.group_commit import GroupCommitWriter
+from actorjobs._engine.group_commit import GroupCommitWriter, GroupedLookup
 from actorjobs._engine.observers import Observers
 from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
@@ -166,6 +166,7 @@ def create_services(
         clock=options.clock,
         random=options.random,
         store=store,
+        look_up=GroupedLookup(),
         notifier=notifier,
         events=Events(clock=options.clock, notifier=notifier),
         tracer=open_tracing(options.tracer_provider, destination=destination, get_definition=options.registry.jobs.get),

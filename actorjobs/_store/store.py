@@ -125,6 +125,7 @@ class Store:
         from actorjobs._store.queues.state import QueueStore
         from actorjobs._store.retention import Retention
         from actorjobs._store.schedules import ScheduleStore
+        from actorjobs._store.search.earlier_attempts import EarlierAttempts
         from actorjobs._store.search.error_groups import ErrorGroups
         from actorjobs._store.search.statistics import Statistics
         from actorjobs._store.streams import StreamStore
@@ -143,6 +144,7 @@ class Store:
             result_hook=ResultVersionHook(context),
             requeue_policy=Supersession(context),
         )
+        self.earlier_attempts = EarlierAttempts(context)
         self.workers = Workers(context)
         self.queues = QueueStore(context)
         self.depth = DepthStore(context)

@@ -85,9 +85,10 @@ class StreamStore(TransactionalRepository):
         query = _HEADS[column].where(runs.c.namespace == self._context.namespace)
         return {row["id"]: row for row in connection.execute(query, {"ids": list(run_ids)}).mappings()}
 
-    async def load(self, run_id: str) -> Stream:
-        """Return the stream that a run's next attempt continues."""
-        return await self._context.requests.read(lambda connection: _load(self._context, connection, run_id))
+    @reads
+    def load(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Stream]:
+        """Return the stream that each run's next attempt continues."""
+        return _load(self._context, connection, run_ids)
 
     @reads
     def entries(self, connection: Connection, run_id: str, *, current: bool = False) -> list[StreamEntry]:
@@ -136,7 +137,7 @@ class StreamStore(TransactionalRepository):
 def rewind_stream(context: StoreContext, connection: Connection, run: Row, steps: Collection[str]) -> None:
     """Retract the values of the steps that a retry of this locked run repeats."""
     if run["has_stream"] and steps:
-        stream = _load(context, connection, run["id"])
+        [stream] = _load(context, connection, [run["id"]])
         stream.rewind(steps)
         insert_rows(connection, insert(streams), _to_rows(context, run, stream.take()))
 
@@ -145,22 +146,24 @@ def copy_stream(
     context: StoreContext, connection: Connection, old_id: str, replay: Row, steps: Collection[str]
 ) -> None:
     """Give a replay the original run's values, except those of the steps that it repeats."""
-    if rows := _to_rows(context, replay, _load(context, connection, old_id).fork(steps).take()):
+    [stream] = _load(context, connection, [old_id])
+    if rows := _to_rows(context, replay, stream.fork(steps).take()):
         connection.execute(insert(streams), rows)
         update_runs(connection, {replay["id"]: {"has_stream": True}})
 
 
-def _load(context: StoreContext, connection: Connection, run_id: str) -> Stream:
+def _load(context: StoreContext, connection: Connection, run_ids: Sequence[str]) -> list[Stream]:
     query = _ROWS.add_columns(runs.c.generation.label("run_generation")).join(runs, runs.c.id == streams.c.run_id)
-    segments: list[Segment] = []
-    for row in context.fetch_all(connection, query.where(runs.c.id == run_id, runs.c.namespace == context.namespace)):
+    query = query.where(among(runs.c.id, run_ids), runs.c.namespace == context.namespace)
+    segments = defaultdict[str, list[Segment]](list)
+    for row in context.fetch_all(connection, query):
         segment = read_segment(row)
         if isinstance(segment, Exception):
             raise segment
         if row["generation"] != row["run_generation"]:
             segment = segment._replace(records=[record._replace(branch=None) for record in segment.records], offsets=[])
-        segments.append(segment)
-    return Stream(segments)
+        segments[row["run_id"]].append(segment)
+    return [Stream(segments[run_id]) for run_id in run_ids]
 
 
 def _to_rows(context: StoreContext, run: Row, segments: Sequence[Segment]) -> list[dict[str, Any]]:

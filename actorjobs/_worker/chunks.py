@@ -6,9 +6,10 @@ is one more attempt, which is never recorded. It owns the task and the timeout.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -20,6 +21,7 @@ from actorjobs._codec.error_info import withhold_message
 from actorjobs._codec.quotes import MIN_QUOTE_LENGTH, QuoteIndex
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.executor import Executor, classify_internal_error
+from actorjobs._engine.group_commit import MAX_GROUP_SIZE
 from actorjobs._engine.outcome import CallResult, classify_each
 from actorjobs._engine.services import Services
 from actorjobs._jobs.chunks import ChunkContext, Payloads
@@ -30,7 +32,6 @@ from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lifecycle import TERMINAL, AttemptResult, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.store import Store
 from actorjobs._worker.context import complete_attempts
 
 logger = logging.getLogger("actorjobs.worker")
@@ -137,7 +138,7 @@ class _Call(RunningAttempt):
         self._results += values
         vars(self).pop("secrets", None)
 
-    async def complete_members(self, store: Store, tx: Transaction, results: Sequence[Any]) -> None:
+    async def complete_members(self, services: Services, tx: Transaction, results: Sequence[Any]) -> None:
         values: dict[_Member, Any] = {}
         for member, result in zip(self._members, results, strict=True):
             member.rejection = result if isinstance(result, BaseException) else None
@@ -145,7 +146,7 @@ class _Call(RunningAttempt):
                 values[member] = result
         self.add_results(map(self._definition.encode_result, values.values()))
         if values:
-            await complete_attempts(store, self._definition, list(values), tx, list(values.values()))
+            await complete_attempts(services, self._definition, list(values), tx, list(values.values()))
 
     def cancel(self, reason: CancelReason) -> None:
         is_first = self.ctx.cancel_reason is None
@@ -169,10 +170,15 @@ class ChunkPerformer:
         deadline = clock.monotonic() + PREPARE_SECONDS
         payloads: dict[_Member, Any] = {}
         results: dict[_Member, AttemptResult] = {}
-        for run in runs:
-            attempt = await self._executor.begin(run, slot, _Member)
+        prepared = deque[tuple[_Member, Exception | None]]()
+        for index, run in enumerate(runs):
+            if not prepared:  # Members that are prepared concurrently share their lookups.
+                group = runs[index : index + MAX_GROUP_SIZE]
+                prepared.extend(await asyncio.gather(*(self._prepare(member, slot) for member in group)))
+            attempt, failure = prepared.popleft()
             try:
-                await self._executor.prepare(attempt)
+                if failure is not None:
+                    raise failure
                 payloads[attempt] = definition.decode_payload(run.payload, run.constructor_args, version=run.version)
             except Exception as error:
                 results[attempt] = classify_internal_error(run, error)
@@ -182,6 +188,14 @@ class ChunkPerformer:
             results |= zip(payloads, await self._call(payloads, list(results), definition, slot), strict=True)
         settlements = [await self._executor.finish(attempt, result) for attempt, result in results.items()]
         return [*settlements, *map(release_claim, runs[len(results) :])]
+
+    async def _prepare(self, claim: Claim, slot: Slot) -> tuple[_Member, Exception | None]:
+        attempt = await self._executor.begin(claim, slot, _Member)
+        try:
+            await self._executor.prepare(attempt)
+        except Exception as error:
+            return attempt, error
+        return attempt, None
 
     async def _call(
         self, payloads: Mapping[_Member, Any], excluded: Sequence[_Member], definition: Definition, slot: Slot
@@ -197,7 +211,7 @@ class ChunkPerformer:
         call.ctx = ChunkContext(
             [member.ctx for member in members],
             traceparent=call.traceparent,
-            complete_all=partial(call.complete_members, self._services.store),
+            complete_all=partial(call.complete_members, self._services),
         )
         call.join(members, definition)
         for member in excluded:  # These settle with the others, and would count as orphaned until then.

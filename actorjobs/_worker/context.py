@@ -30,13 +30,12 @@ from actorjobs._jobs.versions.payloads import find_changed_field, needs_upcast
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import is_new_checkpoint
-from actorjobs._model.retry import find_deadline_start, measure_retry_time
+from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import CancelReason, Outcome, RunState, parse_batch_id
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._store.sql.database import LockTimeout
-from actorjobs._store.store import Store
 from actorjobs._tasks import run_on_loop
 from actorjobs._worker.journal import JournalWriter, StoredJournal
 from actorjobs._worker.streams.writer import StreamWriter
@@ -84,7 +83,7 @@ class ContextBuilder:
         if claim.failures or definition.deadline is not None:
             await self._load_time_limits(attempt, definition)
         if claim.has_stream:
-            await backend.open_stream().load()
+            await backend.open_stream().load(self.services.look_up)
         sink = None
         if self.keep_logs is not None:
             log = AttemptLog()
@@ -108,7 +107,7 @@ class ContextBuilder:
         return ctx
 
     async def _check_upcast(self, claim: Claim, definition: Definition) -> None:
-        if await self.services.store.jobs.has_merged_result(claim.run_id):
+        if await self.services.look_up(self.services.store.jobs.have_merged_results, claim.run_id):
             raise UpcastRefused(
                 "This chain link cannot be upcast, because the result that it took may come from a newer release. "
                 "Replay this run with a complete payload."
@@ -139,12 +138,13 @@ class ContextBuilder:
     async def _load_time_limits(self, attempt: RunningAttempt, definition: Definition) -> None:
         """Set the start times of `max_elapsed` and the deadline, if they depend on the history."""
         claim = attempt.claim
-        runs = self.services.store.runs
+        earlier = self.services.store.earlier_attempts
         if claim.failures and definition.retry_for(claim).max_elapsed is not None:
-            attempt.retrying_since -= measure_retry_time(await runs.history(claim.run_id), claim.failures)
+            attempt.retrying_since -= await self.services.look_up(earlier.measure_retry_times, claim.run_id)
         deadline = definition.deadline
         if deadline is not None and (claim.claimed_at - claim.inserted_at).total_seconds() >= deadline:
-            attempt.deadline_start = find_deadline_start(await runs.history(claim.run_id), claim.inserted_at, deadline)
+            retries = await self.services.look_up(earlier.list_manual_retries, claim.run_id)
+            attempt.deadline_start = find_deadline_start(retries, claim.inserted_at, deadline)
 
     async def _load_batch(self, claim: Claim, definition: Definition) -> Batch | None:
         if claim.batch is not None:
@@ -154,7 +154,7 @@ class ContextBuilder:
         # This replay is not in a batch, but its handler may read the original run's batch.
         with suppress(ActorJobsError):
             if claim.replay_of:
-                batch = await self.services.store.batches.find_for_replay(claim.replay_of)
+                batch = await self.services.look_up(self.services.store.batches.find_for_replays, claim.replay_of)
                 if batch:
                     return Batch(parse_batch_id(batch), self.dispatcher)
         return None
@@ -235,7 +235,7 @@ class StoreBackend:
                 "exception for each run."
             )
         try:
-            await complete_attempts(self.shared.services.store, self.definition, [self.attempt], tx, [result])
+            await complete_attempts(self.shared.services, self.definition, [self.attempt], tx, [result])
         except TransactionRolledBack as error:
             if not self.has_updated_run:
                 raise
@@ -265,22 +265,28 @@ class StoreBackend:
 
 
 async def complete_attempts(
-    store: Store, definition: Definition, attempts: Sequence[RunningAttempt], tx: Transaction, results: Sequence[Any]
+    services: Services,
+    definition: Definition,
+    attempts: Sequence[RunningAttempt],
+    tx: Transaction,
+    results: Sequence[Any],
 ) -> None:
     """Mark runs as succeeded in the handler's transaction. See `JobContext.complete_in`."""
     successes = [AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value)) for value in results]
     run_ids = [attempt.claim.run_id for attempt in attempts]
-    states: Mapping[str, RunState] | None = None
+    store = services.store
+    states: Mapping[str, RunState | None] | None = None
 
     async def confirm(run_id: str, success: AttemptResult) -> CallResult:
         nonlocal states
         if states is None:
             try:
-                states = await store.attempts.states({each.claim.run_id: each.claim.attempt for each in attempts})
+                lookups = (services.look_up(store.attempts.states, each.claim.fence) for each in attempts)
+                states = dict(zip(run_ids, await asyncio.gather(*lookups), strict=True))
             except ActorJobsError as error:  # If the transaction has committed, the fence rejects this failure.
                 return error
         # Retention may already have deleted a run that has succeeded.
-        if states.get(run_id, RunState.SUCCEEDED) is RunState.SUCCEEDED:
+        if states[run_id] in (RunState.SUCCEEDED, None):
             return success
         return TransactionRolledBack(
             "The handler called complete_in(), but its transaction was not committed, so its changes were lost. "

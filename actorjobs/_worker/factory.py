@@ -156,7 +156,7 @@ def _build_pools(services: Services, executor: Executor, lease: Lease, options: 
         claim_due=options.claim_due,
         wake=services.notifier.wake,
         durations=lambda: [attempt.seconds for attempt in executor.running.values()],
-        previous=partial(previous_attempt, services.store),
+        previous=partial(previous_attempt, services),
     )
     performers = {name: ChunkPerformer(services, executor) for name, job in services.registry.jobs.items() if job.chunk}
     return [

@@ -71,6 +71,9 @@ class JournalWriter:
 
         return self._writer.new_group(name, persist, timeout)
 
+    async def find_runs(self, run_ids: Sequence[str]) -> Sequence[Run | None]:
+        return [run if isinstance(run, Run) else None for run in await self._store.runs.get_each(run_ids, for_all=True)]
+
     async def _send(self, messages: Sequence[Message]) -> Sequence[Delivery | Exception]:
         results = await self._store.inbox.send(messages)
         for run_id in {result.run_id for result in results if isinstance(result, Delivery)}:
@@ -179,8 +182,9 @@ class StoredJournal:
         """
         guard = self._services.guard
         if guard.is_enabled and wait.runs:
-            for run in await self._services.store.runs.get_each(wait.runs):
-                if isinstance(run, Run):
+            lookups = (self._services.look_up(self._writer.find_runs, run_id) for run_id in wait.runs)
+            for run in await asyncio.gather(*lookups):
+                if run is not None:
                     await guard.require_on("read", run)
         result = await self._track(self._writer.waits.put((self._fence, wait)))
         if wait.runs and result is not None and result.entry.state == StepState.PENDING:

@@ -164,5 +164,5 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         assert await neighbor.sessions.find("digest") == ("ann", "token-mac")
         assert not (await neighbor.batches.flow(batch, 10)).callbacks["then"]
         assert await store.batches.tenants([batch]) == {}
-        assert await store.batches.find_for_replay(member) is None
+        assert await store.batches.find_for_replays([member]) == [None]
         assert not (await store.batches.flow(batch, 10)).runs

@@ -6,6 +6,7 @@ from random import Random
 
 from actorjobs._brokers.notifier import InProcessNotifier, Notifier
 from actorjobs._engine.events import Events
+from actorjobs._engine.group_commit import GroupedLookup
 from actorjobs._engine.services import Services
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
@@ -29,6 +30,7 @@ def core_on(store: Store, clock: Clock | None = None) -> Services:
         clock=clock,
         random=random,
         store=store,
+        look_up=GroupedLookup(),
         notifier=notifier,
         events=Events(clock=clock, notifier=notifier),
         tracer=open_carrier(),

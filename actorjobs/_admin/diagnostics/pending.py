@@ -126,7 +126,7 @@ async def _iter_pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepR
 
 
 async def _would_upcast_result(store: Store, registry: Registry, run: Run) -> bool:
-    return needs_upcast(registry.jobs[run.job], run.version) and await store.jobs.has_merged_result(run.id)
+    return needs_upcast(registry.jobs[run.job], run.version) and any(await store.jobs.have_merged_results([run.id]))
 
 
 async def _find_older_result(store: Store, steps: Sequence[StepRecord]) -> str | None:

@@ -31,6 +31,7 @@ from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
+from actorjobs._jobs.versions.parameters import fit_arguments
 from actorjobs._model import tracestate
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
@@ -60,6 +61,7 @@ class JobRecorder:
         self._registry = services.registry
         self._clock = services.clock
         self._store = services.store
+        self._load_defaults = partial(services.look_up, services.store.jobs.load_defaults)
         self._accept: DispatchNext = partial(self._check_run_id, call_next=pipeline.accept)
         if services.hooks.dispatch_middleware:  # The check goes last, so that it sees the envelope as it is stored.
             self._accept = partial(
@@ -160,7 +162,7 @@ class JobRecorder:
             # A run that is valid in another release must not lose these options below.
             version = RAW_VERSION if is_raw else fields.get("version", 1)
             with suppress(PayloadInvalid):
-                fitted, _ = await self._store.jobs.fit_arguments(definition, version, codec.encode(sent))
+                fitted, _ = await fit_arguments(self._load_defaults, definition, version, codec.encode(sent))
                 payload, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION

@@ -287,16 +287,20 @@ class BatchStore(Repository):
         return {row.id: row.tenant or None for row in connection.execute(query)}
 
     @reads
-    def find_for_replay(self, connection: Connection, run_id: str) -> str | None:
-        """Return a run's batch or, if it has none, the batch of the run it replays."""
-        current_id: str | None = run_id
-        while current_id is not None:
-            conditions = runs.c.id == current_id, runs.c.namespace == self._context.namespace
-            row = connection.execute(select(runs.c.batch, runs.c.replay_of).where(*conditions)).first()
-            if row is None or row.batch is not None:
-                return None if row is None else str(row.batch)
-            current_id = row.replay_of
-        return None
+    def find_for_replays(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[str | None]:
+        """Return each run's batch or, if it has none, the batch of the run it replays."""
+        query = select(*runs.c["id", "batch", "replay_of"]).where(runs.c.namespace == self._context.namespace)
+        found: dict[str, str] = {}
+        current_ids = {run_id: run_id for run_id in run_ids}
+        while rows := self._context.fetch_by_id(connection, query, current_ids.values()):
+            current = {run_id: rows[row_id] for run_id, row_id in current_ids.items() if row_id in rows}
+            current_ids = {}
+            for run_id, row in current.items():
+                if row["batch"] is not None:
+                    found[run_id] = str(row["batch"])
+                elif row["replay_of"] is not None:
+                    current_ids[run_id] = row["replay_of"]
+        return [found.get(run_id) for run_id in run_ids]
 
     @reads
     def list_adopted_runs(self, connection: Connection, batch_id: str) -> Sequence[str]:

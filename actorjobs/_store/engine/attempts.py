@@ -306,10 +306,12 @@ class Attempts:
         rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))
         return {row.id for row in rows if (row.state, row.claimed_by) == (RunState.RUNNING, owner)}
 
-    async def states(self, claimed: Mapping[str, int]) -> Mapping[str, RunState]:
-        """Return the states of runs, never from before the claims of these attempt numbers."""
-        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))
-        return {row.id: RunState(row.state) for row in rows}
+    async def states(self, fences: Sequence[Fence]) -> Sequence[RunState | None]:
+        """Return the state of each attempt's run, never from before its claim, or `None` if it is missing."""
+        latest = dict(sorted((fence.run_id, fence.attempt) for fence in fences))
+        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, latest))
+        states = {row.id: RunState(row.state) for row in rows}
+        return [states.get(fence.run_id) for fence in fences]
 
     async def lost(self, limit: int) -> Sequence[Claim]:
         """Return the claims of dead or missing workers, oldest first.
@@ -352,7 +354,8 @@ def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> di
     A settlement is already recorded if its commit succeeded but the response was lost.
     """
     ids = [settlement.fence.run_id for settlement in rejected]
-    rows = connection.execute(attempts_without_logs.where(attempts.c.run_id.in_(ids)))
+    numbers = {settlement.fence.attempt for settlement in rejected}
+    rows = connection.execute(attempts_without_logs.where(attempts.c.run_id.in_(ids), attempts.c.number.in_(numbers)))
     recorded = {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
     for run in filter(is_first_success, connection.execute(_OWNERS, {"ids": ids}).mappings()):
         recorded[run["id"], 1, run["claimed_by"], Outcome.SUCCEEDED.value] = RunState.SUCCEEDED

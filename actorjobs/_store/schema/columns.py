@@ -117,6 +117,8 @@ class SchemaAdapter:
     """A template like `id_text`, but without hyphens."""
     id_aggregate = "{function}({0})"
     """A template that applies `min` or `max` to the ID column `{0}`."""
+    epoch_micros = "{0}"
+    """A template that converts the timestamp `{0}` to microseconds since the epoch."""
     write_timestamp: Callable[[datetime], Any] = staticmethod(to_micros)
     read_timestamp: Callable[[Any], datetime] = staticmethod(from_micros)
 
@@ -408,6 +410,11 @@ def id_digits(column: ColumnElement[str]) -> ColumnElement[str]:
     return _IdDigits(column)
 
 
+def epoch_micros(timestamp: ColumnElement[Any]) -> ColumnElement[int]:
+    """Convert a timestamp to microseconds since the epoch."""
+    return _EpochMicros(timestamp)
+
+
 def is_found(query: Any) -> ColumnElement[bool]:
     """Build the condition that a query for a non-null column has a row.
 
@@ -491,6 +498,14 @@ class _IdDigits(_Template):
 
     def render(self, adapter: SchemaAdapter, argument: str) -> str:
         return adapter.id_digits.format(argument)
+
+
+class _EpochMicros(_Template):
+    inherit_cache = True
+    type = BigInteger()
+
+    def render(self, adapter: SchemaAdapter, argument: str) -> str:
+        return adapter.epoch_micros.format(argument)
 
 
 class _MinId(_Template):

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from sqlalchemy import Connection, func, select
 
 from actorjobs._codec import decode
-from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.versions.parameters import StoredArguments, merge_defaults
+from actorjobs._jobs.versions.parameters import merge_defaults
 from actorjobs._jobs.versions.payloads import needs_upcast
-from actorjobs._model.run import RAW_VERSION, Envelope, RunState
+from actorjobs._model.run import Envelope, RunState
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -31,17 +30,11 @@ from actorjobs.errors import PayloadInvalid, StoreUnavailable
 class JobStore(Repository):
     """The repository behind `store.jobs`."""
 
-    async def fit_arguments(
-        self, job: Definition, version: int, payload: str, constructor_args: str | None = None
-    ) -> tuple[str, str | None]:
-        """Apply `StoredArguments.fit`, reading the store only if an argument is unknown."""
-        if version in (job.version, RAW_VERSION):
-            arguments = StoredArguments(job, version, payload, constructor_args)
-            if arguments.unknown:
-                jobs = self._context.jobs
-                defaults = await self.transactions.read(lambda connection: jobs.load_defaults(connection, [job.name]))
-                return arguments.fit(defaults[job.name])
-        return payload, constructor_args
+    @reads
+    def load_defaults(self, connection: Connection, names: Sequence[str]) -> Sequence[Mapping[str, str]]:
+        """Return the defaults of the optional parameters in all releases of each job."""
+        defaults = self._context.jobs.load_defaults(connection, set(names))
+        return [defaults[name] for name in names]
 
     @reads
     def find_older_result(self, connection: Connection, run_ids: Collection[str]) -> str | None:
@@ -52,8 +45,8 @@ class JobStore(Repository):
         return min((job for job, version in rows if job in jobs and version < jobs[job].version), default=None)
 
     @reads
-    def has_merged_result(self, connection: Connection, run_id: str) -> bool:
-        """Return `True` if a run's payload includes a chain's result, also through a replay.
+    def have_merged_results(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
+        """Return whether each run's payload includes a chain's result, also through a replay.
 
         A run that has recorded steps or continued as new has already accepted the result.
         """
@@ -61,13 +54,18 @@ class JobStore(Repository):
         query = select(*runs.c["id", "payload", "version", "replay_of", "input_from"]).where(
             runs.c.generation == 1, ~has_steps
         )
-        run = self._context.fetch_by_id(connection, query, [run_id]).get(run_id)
-        while run and run["replay_of"] and not run["input_from"]:
-            original = self._context.fetch_by_id(connection, query, [run["replay_of"]]).get(run["replay_of"])
-            if original and (original["version"], original["payload"]) != (run["version"], run["payload"]):
-                return False
-            run = original
-        return bool(run and run["input_from"])
+        merged: set[str] = set()
+        current = self._context.fetch_by_id(connection, query, run_ids)
+        while current:
+            merged.update(run_id for run_id, run in current.items() if run["input_from"])
+            replays = {run_id: run for run_id, run in current.items() if run["replay_of"] and run_id not in merged}
+            originals = self._context.fetch_by_id(connection, query, (run["replay_of"] for run in replays.values()))
+            current = {}
+            for run_id, run in replays.items():
+                original = originals.get(run["replay_of"])
+                if original and (original["version"], original["payload"]) == (run["version"], run["payload"]):
+                    current[run_id] = original
+        return [run_id in merged for run_id in run_ids]
 
     @reads
     def find_mixed_links(self, connection: Connection) -> set[str]:

@@ -5,6 +5,7 @@ Every change is a conditional write, so several workers can rescue concurrently.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -128,9 +129,10 @@ async def _blame_step(store: Store, settlement: Settlement) -> Settlement:
 
 async def _start_spans(services: Services, lost: Sequence[Claim]) -> dict[str, AttemptSpan]:
     """Start the spans that the dead workers never exported, by run ID."""
+    earlier = await asyncio.gather(*(previous_attempt(services, claim) for claim in lost))
     return {
-        claim.run_id: services.tracer.attempt(claim, actor=None, previous=await previous_attempt(services.store, claim))
-        for claim in lost
+        claim.run_id: services.tracer.attempt(claim, actor=None, previous=previous)
+        for claim, previous in zip(lost, earlier, strict=True)
     }
 
 

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from actorjobs._codec import truncate_error
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.services import Lookup
 from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._model.claims import Fence
@@ -44,9 +45,9 @@ class StreamWriter:
         self._is_completed = False
         attempt.before_settlement = self._close
 
-    async def load(self) -> None:
+    async def load(self, look_up: Lookup) -> None:
         """Read what earlier attempts have written."""
-        self._stream = await self._store.streams.load(self._attempt.claim.run_id)
+        self._stream = await look_up(self._store.streams.load, self._attempt.claim.run_id)
 
     async def write(self, source: Source, text: str) -> None:
         if self._is_closed or self._attempt.is_finished or self._attempt.is_completing:

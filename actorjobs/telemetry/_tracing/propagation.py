@@ -23,9 +23,9 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from actorjobs._jobs.dispatch.routing import dispatching_in
 from actorjobs._model import tracestate
-from actorjobs._model.claims import Claim
+from actorjobs._model.claims import Claim, PreviousAttempt
 from actorjobs._model.lifecycle import FAILURES
-from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Attempt
+from actorjobs._model.run import PLACEHOLDER_SPAN_ID
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -61,7 +61,7 @@ class AttemptContext:
     of its dispatch. Without a parent, it starts a trace, so the sampler applies to it.
     """
 
-    def __init__(self, claim: Claim, previous: Attempt | None) -> None:
+    def __init__(self, claim: Claim, previous: PreviousAttempt | None) -> None:
         member = tracestate.read_member(claim.tracestate)
         dispatch = parse_traceparent(claim.traceparent, claim.tracestate)
         self.depth = 0
@@ -84,7 +84,7 @@ class AttemptContext:
         self.links += _link_to_attempt(previous)
 
 
-def _has_continued_too_often(claim: Claim, previous: Attempt | None) -> bool:
+def _has_continued_too_often(claim: Claim, previous: PreviousAttempt | None) -> bool:
     """Return `True` for a continuation beyond the limit. A retry always stays in its trace."""
     is_retry = previous is not None and previous.outcome in FAILURES
     continuations = claim.attempt - 1 - claim.failures - claim.lost_attempts
@@ -239,7 +239,7 @@ def build_links(member: tracestate.Member) -> list[Link]:
     return [link(target, kind) for kind, target in targets if target is not None]
 
 
-def _link_to_attempt(attempt: Attempt | None) -> Sequence[Link]:
+def _link_to_attempt(attempt: PreviousAttempt | None) -> Sequence[Link]:
     """Link to the previous attempt's span, if it was sampled."""
     if attempt is None or attempt.span_id is None or attempt.trace_id is None:
         return ()

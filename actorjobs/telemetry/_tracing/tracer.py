@@ -22,9 +22,9 @@ from actorjobs._jobs.context import running_context
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
-from actorjobs._model.claims import Claim, Settlement
+from actorjobs._model.claims import Claim, PreviousAttempt, Settlement
 from actorjobs._model.lifecycle import FAILURES, WAITING
-from actorjobs._model.run import Accepted, Attempt, Envelope, new_traceparent, parse_trace_id
+from actorjobs._model.run import Accepted, Envelope, new_traceparent, parse_trace_id
 from actorjobs._model.tracestate import Member, Relation
 from actorjobs._support.lifetime import find_ended_lifetime
 from actorjobs._support.version import installed_version
@@ -161,7 +161,7 @@ class Tracer:
         except Exception:
             logger.exception("Failed to update a dispatch span")
 
-    def attempt(self, claim: Claim, *, actor: str | None, previous: Attempt | None = None) -> AttemptSpan:
+    def attempt(self, claim: Claim, *, actor: str | None, previous: PreviousAttempt | None = None) -> AttemptSpan:
         """Start the span of an attempt.
 
         `actor` is `None` for an attempt whose worker died. Its span is backdated to the

@@ -77,6 +77,7 @@ class MysqlSchema(SchemaAdapter):
             "longtext": ("text", 2**32),
         }
     )
+    epoch_micros = "timestampdiff(MICROSECOND, '1970-01-01', {0})"
     id_text = "lower(insert(insert(insert(insert(hex({0}), 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'))"
     write_timestamp = staticmethod(to_naive)
     read_timestamp = staticmethod(from_naive)

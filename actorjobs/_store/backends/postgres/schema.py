@@ -46,6 +46,7 @@ class PostgresSchema(SchemaAdapter):
     )
     aware_drivers = ("asyncpg",)
     has_uuid_type = True
+    epoch_micros = "CAST(extract(epoch FROM {0}) * 1000000 AS int8)"
     id_text = '(CAST({0} AS text) COLLATE "C")'
     id_digits = "replace(CAST({0} AS text), '-', '')"
     id_aggregate = f"CAST({{function}}({id_text}) AS uuid)"
