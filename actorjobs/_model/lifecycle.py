@@ -53,6 +53,9 @@ REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.R
 FAILURES = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
 """The outcomes that are errors. All others are intentional."""
 
+MANY_WAITS = 10
+"""The number of pending waits for children at which their wake-ups are coalesced."""
+
 RESULT_REJECTED = "result rejected"
 """The `reason` of a run that succeeded but whose result could not be stored."""
 

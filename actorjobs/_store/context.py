@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache, cached_property, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -72,6 +72,9 @@ T = TypeVar("T")
 MAX_CONCURRENT_REQUESTS = 5
 """The default limit for `StoreContext.requests`: half the connection pool size."""
 
+MAX_WAKE_DELAY = timedelta(seconds=5)
+"""The longest delay in waking a durable run after one of its many children has finished."""
+
 MAX_LISTED_BYTES = 350 * 1024
 """The stored size above which lists omit a value. It fits 256 KiB after encryption."""
 
@@ -100,6 +103,7 @@ class StoreContext:
         self.namespace = namespace
         self.clock = clock
         self.pacing = get_pacing(clock)
+        self.max_wake_delay = MAX_WAKE_DELAY
         self.dialect = backend.create_dialect(clock)
         self.cipher = cipher
         self.dialect.cipher = cipher

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
 
 from actorjobs._jobs.partitions import Partitions
@@ -202,6 +202,10 @@ class Store:
     def has_autocommit(self) -> bool:
         """Whether heartbeats autocommit, so that a blocked event loop holds no lock."""
         return self._database.has_autocommit
+
+    def disable_wake_delay(self) -> None:
+        """Wake a durable run as soon as a child finishes, however many others are pending."""
+        self._context.max_wake_delay = timedelta()
 
     def use_partitions(self, partitions: Partitions) -> None:
         """Set the limits that this process applies."""

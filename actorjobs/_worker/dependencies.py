@@ -9,7 +9,7 @@ from functools import partial
 from actorjobs._engine.events import TERMINAL_EVENTS, Dispatched, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
-from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.lifecycle import MANY_WAITS, TERMINAL
 from actorjobs._model.run import Accepted, Observation, RunState, parse_batch_id
 from actorjobs._store.records import UnblockResult
 from actorjobs._support.pacing import get_pacing
@@ -34,6 +34,7 @@ class DependencyResolver(Subscriber):
         self._store = services.store
         self._clock = services.clock
         self._pacing = get_pacing(services.clock)
+        self._notifier = services.notifier
         self._events = services.events
         self._run_ids: list[str] = []
         self._batch_ids: set[str] = set()
@@ -58,6 +59,8 @@ class DependencyResolver(Subscriber):
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
             self._record_finished(settlement.claim.run_id, settlement.claim.batch)
+        elif settlement.suspension is not None and len(settlement.suspension.awaits) >= MANY_WAITS:
+            self._notifier.wake(settlement.claim.queue)  # The store may have set an earlier due time.
 
     def changed(self, change: Observation) -> None:
         if change.run_id is not None and change.event in TERMINAL_EVENTS:

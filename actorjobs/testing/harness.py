@@ -89,6 +89,7 @@ class JobHarness:
             stack.enter_context(self._configure())
             await stack.enter_async_context(share_test_transaction())
             await stack.enter_async_context(self.runtime)
+            get_store(self.runtime).disable_wake_delay()  # A test advances time only for its own delays.
             self.runtime._session.services.events.subscribe(self._committed)
             self._closing = stack.pop_all()
         return self

@@ -25,6 +25,7 @@ from tests.simulation.features import (
     LATENCY,
     LIMIT_CHANGES,
     ORDERS,
+    PIECES,
     RATE_PERIOD,
     SAGAS,
     SLEEP,
@@ -129,7 +130,7 @@ class Release:
 
     def _mixins(self, name: str) -> dict[str, Any]:
         options: dict[str, Any] = {}
-        if "all_unique" in self.mixins and name != "scheduled":
+        if "all_unique" in self.mixins and name not in ("scheduled", "piece"):
             options["unique"] = aj.Unique(by=["number"])
         if "all_limited" in self.mixins:
             options["limits"] = aj.Concurrency(1)
@@ -233,13 +234,16 @@ class Release:
             await call("reserve", item, item.number)
             await call("confirm", item, item.number)
 
+        async def piece(item: Item) -> None:
+            """Do nothing, which keeps a fan-out cheap."""
+
         async def parameters(**fields: Any) -> None:
             await call(name, Item(**fields))
 
         vars(parameters).update(__signature__=inspect.signature(Item))
         parameters.__annotations__ = {field: info.annotation for field, info in Item.model_fields.items()}
 
-        handlers = {handler.__name__: handler for handler in (parameters, sync, chunked, streamed, scheduled)}
+        handlers = {handler.__name__: handler for handler in (parameters, sync, chunked, streamed, scheduled, piece)}
         if "make_durable" not in self.changes:
             handlers["promoted"] = promoted
         if name in ("completed", "checkpointed"):
@@ -304,7 +308,13 @@ class Release:
             await ctx.sleep("review", SLEEP)
             await ctx.step("reply", call, "reply", item)
 
-        handlers = (promoted, paced, resubmitted, subscription, recorded, agent)
+        async def fan_out(item: Item, ctx: aj.DurableContext) -> None:
+            pieces = [self.job("piece").options(delay=BACKOFF if index else 1) for index in range(PIECES)]
+            children = await ctx.gather(*(ctx.dispatch(f"piece {n}", piece, item) for n, piece in enumerate(pieces)))
+            await ctx.gather(*map(ctx.wait_for, children))
+            await ctx.step("assemble", call, "assemble", item)
+
+        handlers = (fan_out, promoted, paced, resubmitted, subscription, recorded, agent)
         return {handler.__name__: handler for handler in handlers} | dict.fromkeys(ORDERS, order)
 
 

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 ATTEMPTS = 2
 CENTS = 500
+PIECES = 11
+"""The children of a fan-out. Ten are still pending when the first finishes."""
 FAILED = ("dead_lettered", "canceled", "expired")
 
 # These durations are in seconds.
@@ -38,7 +40,7 @@ UNIQUE = ("unique", "latest", "throttled")
 TRANSACTIONAL = ("completed", "recorded", "checkpointed")
 KEYED = ("plain", "parameters", "chain", "agent", "completed", "subscription", *ORDERS)
 """The kinds that are dispatched with an idempotency key."""
-DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced")
+DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced", "fan_out")
 
 _SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
 
@@ -47,6 +49,7 @@ KINDS = {
     "referenced": _kind("referenced"),
     **{name: _kind(f"{name} pack", "charge receipt pack ship") for name in ORDERS},
     "chunked": _kind("chunked followup"),
+    "fan_out": _kind("fan_out piece", "assemble"),
     "chain": _kind("link1 link2 link3"),
     "after": _kind("left right join"),
     "batch": _kind("part1 part2 then catch finally", "part1 part2 then finally"),

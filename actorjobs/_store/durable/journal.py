@@ -40,7 +40,7 @@ from actorjobs._store.context import (
 from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.durable.rewind import load_recovery
 from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
-from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits
+from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits, find_wake_delays, wake_later
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import is_owned, lock_runs
 from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_all, update_rows, update_runs
@@ -93,9 +93,9 @@ _WAS_INTERRUPTED = exists().where(
 )
 _STATUSES = _CLAIMS.add_columns(runs.c.cancel_requested_at.is_not(None), _CHANGED_AT, _WAS_INTERRUPTED)
 _REGISTERED = select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_RESULT)
-_SUSPENDED = select(runs.c.id, runs.c.state, runs.c.attempt, runs.c.generation, runs.c.cancel_requested_at).where(
-    among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES)
-)
+_SUSPENDED = select(
+    *runs.c["id", "state", "queue", "job", "attempt", "generation", "cancel_requested_at", "available_at"]
+).where(among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES))
 
 
 def _release_unique_keys(connection: Connection, saved: Iterable[tuple[Fence, Entry]]) -> None:
@@ -364,7 +364,7 @@ class JournalStore(TransactionalRepository):
     def poll(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[str]]:
         """Return the names of each run's waits for which something has arrived."""
         ready = find_ready_waits(connection, run_ids)
-        return [[name for waiting_id, name in ready if waiting_id == run_id] for run_id in run_ids]
+        return [[name for waiting_id, name, _ in ready if waiting_id == run_id] for run_id in run_ids]
 
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[StepRecord]]:
@@ -430,8 +430,12 @@ class SuspensionHook:
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
         by_attempt = {(settlement.claim.run_id, settlement.claim.attempt): settlement for settlement in settled}
         waiting = [run_id for (run_id, _), item in by_attempt.items() if item.suspension and item.suspension.awaits]
-        ready = set(find_ready_waits(connection, waiting)) if waiting else set[tuple[str, str]]()
+        arrivals = find_ready_waits(connection, waiting) if waiting else ()
+        with_message = {(run_id, name) for run_id, name, is_message in arrivals if is_message}
+        with_child = {(run_id, name) for run_id, name, is_message in arrivals if not is_message}
+        delays = find_wake_delays(self._context, connection, {run_id for run_id, _ in with_child})
         woken: list[str] = []
+        delayed: list[tuple[Row, datetime]] = []
         continued: list[tuple[Row, Row]] = []
         for run in connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]}).mappings().all():
             settlement = by_attempt.get((run["id"], run["attempt"]))
@@ -442,8 +446,17 @@ class SuspensionHook:
                 payload = self._context.cipher.encrypt(settlement.claim.job, run["id"], suspension.payload, "payload")
                 continued.append((run, {"payload": payload, "version": suspension.version}))
             is_canceled = run["cancel_requested_at"] is not None and not suspension.knows_cancel
-            if is_canceled or any((run["id"], name) in ready for name in suspension.awaits):
+            awaited = {(run["id"], name) for name in suspension.awaits}
+            if is_canceled or awaited & with_message:
                 woken.append(run["id"])
+            elif awaited & with_child:
+                if delay := delays.get(run["id"]):  # The child may have finished at any time since the claim.
+                    delayed.append((run, settlement.claim.claimed_at + delay))
+                else:
+                    woken.append(run["id"])
+        if delayed:
+            now = self._context.now(connection)
+            wake_later(connection, ((run, max(at, now)) for run, at in delayed))
         if continued:
             _start_generations(connection, continued, self._context.now(connection))
         if woken:

@@ -9,23 +9,25 @@ run's row, so each of them sees the others.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
-from sqlalchemy import Connection, or_, select
+from sqlalchemy import Connection, case, func, or_, select
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.journal import MessageState
-from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.lifecycle import MANY_WAITS, TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Outcome, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import BATCH_SIZE
 from actorjobs._store.run_locks import lock_runs
-from actorjobs._store.schema.bulk import fetch_among, update_all, update_rows
+from actorjobs._store.schema.bulk import fetch_among, update_all, update_rows, update_runs
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import SIGNALED, WAITING_FOR_RUN, attempts, messages, runs, waits
 from actorjobs._store.sql.rows import Row
 
 SUSPENDED_STATES = (RunState.SCHEDULED.value, RunState.RETRYING.value)
+
+DELAY_PER_WAIT = timedelta(milliseconds=10)
 
 _LOST = select(runs.c.id).where(
     attempts.c.run_id == runs.c.id, attempts.c.number == runs.c.attempt, attempts.c.outcome == Outcome.LOST.value
@@ -37,28 +39,76 @@ _PENDING_MESSAGES = select(messages.c.id).where(
     messages.c.name == waits.c.source,
 )
 _HAS_MESSAGE = waits.c.awaited_id.is_(None) & is_found(_PENDING_MESSAGES)
-_READY = select(waits.c.run_id, waits.c.name).where(among(waits.c.run_id), or_(waits.c.state == SIGNALED, _HAS_MESSAGE))
+_READY = select(*waits.c["run_id", "name", "state"]).where(
+    among(waits.c.run_id), or_(waits.c.state == SIGNALED, _HAS_MESSAGE)
+)
+# A `wait_any` has a row per source, and is no longer pending once any of them is signaled.
+_SIGNALED_NAME = case((waits.c.state == SIGNALED, waits.c.name))
+_PENDING_COUNTS = (
+    select(waits.c.run_id, func.count(waits.c.name.distinct()) - func.count(_SIGNALED_NAME.distinct()))
+    .where(among(waits.c.run_id), waits.c.state.in_([WAITING_FOR_RUN, SIGNALED]))
+    .group_by(waits.c.run_id)
+)
+
+
+def _is_suspended(row: Row, at: datetime) -> bool:
+    return row["state"] in SUSPENDED_STATES and bool(at < row["available_at"] < BLOCKED_UNTIL)
 
 
 def wake(connection: Connection, rows: Iterable[Row], now: datetime) -> list[NextAttempt]:
     """Make the suspended runs among these locked runs due, and return their attempts."""
-    suspended = [row for row in rows if row["state"] in SUSPENDED_STATES and now < row["available_at"] < BLOCKED_UNTIL]
+    suspended = [row for row in rows if _is_suspended(row, now)]
     update_all(connection, (row["id"] for row in suspended), available_at=now, partition_key="", seq=runs.c.seq + 1)
     return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row in suspended]
 
 
 def wake_unless_lost(connection: Connection, rows: Collection[Row], now: datetime) -> list[NextAttempt]:
     """Call `wake`, except for runs in the delay after a loss, which must outlast an incident."""
+    return wake(connection, _exclude_lost(connection, rows), now)
+
+
+def _exclude_lost(connection: Connection, rows: Collection[Row]) -> list[Row]:
     lost = {
         row["id"]
         for row in fetch_among(connection, _LOST, runs.c.id, (row["id"] for row in rows if row["lost_attempts"]))
     }
-    return wake(connection, [row for row in rows if row["id"] not in lost], now)
+    return [row for row in rows if row["id"] not in lost]
 
 
-def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str]]:
-    """Return the run ID and name of each wait for which something has arrived."""
-    return [(run_id, name) for run_id, name in connection.execute(_READY, {"ids": list(run_ids)})]
+def find_wake_delays(context: StoreContext, connection: Connection, run_ids: Collection[str]) -> dict[str, timedelta]:
+    """Return the delay in waking each run that still waits for many children, by run ID.
+
+    Every wake-up replays the whole journal, so one per child would take quadratic time.
+    """
+    counts = connection.execute(_PENDING_COUNTS, {"ids": list(run_ids)}).all() if run_ids else ()
+    return {
+        run_id: min(count * DELAY_PER_WAIT, context.max_wake_delay) for run_id, count in counts if count >= MANY_WAITS
+    }
+
+
+def wake_later(connection: Connection, wakeups: Iterable[tuple[Row, datetime]]) -> list[NextAttempt]:
+    """Make locked runs due at these times, and return their attempts.
+
+    A run that is due sooner, because of a timer or an earlier child, is left unchanged.
+    """
+    sooner = [(row, at) for row, at in wakeups if _is_suspended(row, at)]
+    update_runs(connection, {row["id"]: {"available_at": at} for row, at in sooner})
+    update_all(connection, (row["id"] for row, _ in sooner), partition_key="", seq=runs.c.seq + 1)
+    return [NextAttempt(row["queue"], row["job"], row["id"], row["attempt"] + 1) for row, _ in sooner]
+
+
+def _wake_parents(context: StoreContext, connection: Connection, rows: Collection[Row]) -> list[NextAttempt]:
+    now = context.now(connection)
+    suspended = _exclude_lost(connection, [row for row in rows if _is_suspended(row, now)])
+    delays = find_wake_delays(context, connection, [row["id"] for row in suspended])
+    due = wake(connection, (row for row in suspended if row["id"] not in delays), now)
+    return due + wake_later(connection, ((row, now + delays[row["id"]]) for row in suspended if row["id"] in delays))
+
+
+def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str, bool]]:
+    """Return the run ID and wait name of each arrival, and whether it is a message."""
+    rows = connection.execute(_READY, {"ids": list(run_ids)})
+    return [(run_id, name, state != SIGNALED) for run_id, name, state in rows]
 
 
 def signal_waits(
@@ -69,8 +119,8 @@ def signal_waits(
     Only the runs in `ended` are considered, or all finished runs if it is `None`.
 
     Returns:
-        The runs that became due, and the IDs of the finished runs that must be checked
-            again, for example because a waiting run was locked.
+        The runs that are now due sooner, and the IDs of the finished runs that must be
+            checked again, for example because a waiting run was locked.
     """
     awaited = runs.alias("awaited_runs")
     query = (
@@ -88,4 +138,4 @@ def signal_waits(
         return [], {awaited_id for _, awaited_id in pairs}
     update_rows(connection, waits, (({**wait, "state": WAITING_FOR_RUN}, {"state": SIGNALED}) for wait in signaled))
     deferred = {awaited_id for run_id, awaited_id in pairs if run_id not in locked or len(pairs) == BATCH_SIZE}
-    return wake_unless_lost(connection, locked.values(), context.now(connection)), deferred
+    return _wake_parents(context, connection, locked.values()), deferred

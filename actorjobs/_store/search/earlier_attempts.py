@@ -18,7 +18,7 @@ from actorjobs._store.sql.rows import sanitize_row
 _OF_RUN = attempts.c.run_id == runs.c.id
 _PREVIOUS = (
     select(*attempts.c["run_id", "number", "outcome", "trace_id", "span_id"])
-    .join_from(runs, attempts, _OF_RUN & (attempts.c.number == runs.c.attempt - 1))
+    .join_from(attempts, runs, _OF_RUN & (attempts.c.number == runs.c.attempt - 1))
     .where(among(runs.c.id))
 )
 _HAS_STARTED = (attempts.c.outcome != Outcome.INTERRUPTED.value) | attempts.c.error.is_not(None)
@@ -49,7 +49,7 @@ def _build_retry_times() -> Executable:
             later_failures.label("later_failures"),
             (epoch_micros(counted_until) - epoch_micros(started_at)).label("micros"),
         )
-        .join_from(runs, attempts, _OF_RUN)
+        .join_from(attempts, runs, _OF_RUN)
         .where(among(runs.c.id), attempts.c.number > func.coalesce(last_reopened.scalar_subquery(), 0))
         .subquery()
     )
