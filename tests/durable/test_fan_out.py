@@ -1,4 +1,4 @@
-"""A run that waits for many children is woken for several of them at once."""
+"""The wake-ups of a run that waits for many children are coalesced."""
 
 from __future__ import annotations
 
