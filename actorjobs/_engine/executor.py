@@ -26,7 +26,6 @@ from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.versions.parameters import fit_arguments
 from actorjobs._model.claims import Claim, PreviousAttempt, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error
@@ -174,7 +173,7 @@ class Executor:
         claim = attempt.claim
         jobs = self.services.store.jobs
         load_defaults = partial(self.services.look_up, jobs.load_defaults)
-        payload, constructor_args = await fit_arguments(
+        payload, constructor_args = await jobs.fit_arguments(
             load_defaults, definition, claim.version, claim.payload, claim.constructor_args
         )
         attempt.claim = replace(claim, payload=payload, constructor_args=constructor_args)

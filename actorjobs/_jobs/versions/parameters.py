@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, cast
 
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.unique import digest_default
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
-from actorjobs._model.run import RAW_VERSION
 from actorjobs.errors import WorkerIncompatible
 
 
@@ -62,18 +61,3 @@ class StoredArguments:
                     "Deploy the release that has it, or cancel the run."
                 )
         return known
-
-
-async def fit_arguments(
-    load_defaults: Callable[[str], Awaitable[Mapping[str, str]]],
-    job: Definition,
-    version: int,
-    payload: str,
-    constructor_args: str | None = None,
-) -> tuple[str, str | None]:
-    """Apply `StoredArguments.fit`, loading the job's defaults only if an argument is unknown."""
-    if version in (job.version, RAW_VERSION):
-        arguments = StoredArguments(job, version, payload, constructor_args)
-        if arguments.unknown:
-            return arguments.fit(await load_defaults(job.name))
-    return payload, constructor_args

@@ -31,7 +31,6 @@ from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
-from actorjobs._jobs.versions.parameters import fit_arguments
 from actorjobs._model import tracestate
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
@@ -162,7 +161,9 @@ class JobRecorder:
             # A run that is valid in another release must not lose these options below.
             version = RAW_VERSION if is_raw else fields.get("version", 1)
             with suppress(PayloadInvalid):
-                fitted, _ = await fit_arguments(self._load_defaults, definition, version, codec.encode(sent))
+                fitted, _ = await self._store.jobs.fit_arguments(
+                    self._load_defaults, definition, version, codec.encode(sent)
+                )
                 payload, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION

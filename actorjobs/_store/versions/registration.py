@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
 from sqlalchemy import Connection, func, select
 
 from actorjobs._codec import decode
-from actorjobs._jobs.versions.parameters import merge_defaults
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.versions.parameters import StoredArguments, merge_defaults
 from actorjobs._jobs.versions.payloads import needs_upcast
-from actorjobs._model.run import Envelope, RunState
+from actorjobs._model.run import RAW_VERSION, Envelope, RunState
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -29,6 +30,21 @@ from actorjobs.errors import PayloadInvalid, StoreUnavailable
 
 class JobStore(Repository):
     """The repository behind `store.jobs`."""
+
+    @staticmethod
+    async def fit_arguments(
+        load_defaults: Callable[[str], Awaitable[Mapping[str, str]]],
+        job: Definition,
+        version: int,
+        payload: str,
+        constructor_args: str | None = None,
+    ) -> tuple[str, str | None]:
+        """Apply `StoredArguments.fit`, loading the job's defaults only if an argument is unknown."""
+        if version in (job.version, RAW_VERSION):
+            arguments = StoredArguments(job, version, payload, constructor_args)
+            if arguments.unknown:
+                return arguments.fit(await load_defaults(job.name))
+        return payload, constructor_args
 
     @reads
     def load_defaults(self, connection: Connection, names: Sequence[str]) -> Sequence[Mapping[str, str]]:
