@@ -93,6 +93,16 @@ async def serve_async(request: Callable[[int | None], Awaitable[object]], *, in_
         reply(started_at)
 
 
+async def serve_in_bulk(request: Callable[[list[int]], Awaitable[object]]) -> None:
+    """Like `serve`, with one request for all the numbers of a line."""
+    import asyncio
+
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        started_at = time.monotonic()
+        await request(json.loads(line))
+        reply(started_at)
+
+
 def set_up_django(*apps: str, **settings: Any) -> None:
     """Configure Django with the store as its database."""
     import django

@@ -110,6 +110,11 @@ class Deployment:
         result = self._connection.execute(text(statement))
         return result.scalars().all() if result.returns_rows else []
 
+    def hold_snapshot(self) -> None:
+        """Keep a snapshot open until the deployment ends, as `pg_dump` does."""
+        connection = self._stack.enter_context(self._connection.engine.connect())
+        connection.execution_options(isolation_level="REPEATABLE READ").execute(text("SELECT 1"))
+
     def start(self, command: str, *, arguments: str = _CHILD, **overrides: Any) -> Process:
         """Start a process that runs `command`, with overrides for its settings."""
         system = self.system

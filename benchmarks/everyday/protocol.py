@@ -6,6 +6,8 @@ import struct
 from typing import NamedTuple
 
 VARIABLE = "BENCHMARK_SETTINGS"
+STORM_ATTEMPTS = 5
+"""The attempts of each run in a retry storm. Only the last one succeeds."""
 START = struct.Struct("qqd")
 """The record that a handler appends: the run's number, the PID and the monotonic time."""
 
@@ -26,5 +28,7 @@ class Settings(NamedTuple):
     """Whether the application is large and performs its runs in child processes."""
     barrier: int = 0
     """The number of runs that must have started before any handler returns."""
+    fan_out: int = 0
+    """The number of children of a durable run."""
     cutoff: float = 0.0
     """The Unix time before which `purge` deletes finished runs."""

@@ -10,7 +10,7 @@ import resource
 import statistics
 import time
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
@@ -25,6 +25,7 @@ from benchmarks.everyday.deployment import (
     deploy,
     stop,
 )
+from benchmarks.everyday.protocol import STORM_ATTEMPTS
 from benchmarks.everyday.wire import counting_proxy
 from benchmarks.harness import servers
 from benchmarks.harness.trial import TrialFailed
@@ -41,6 +42,8 @@ STEPS_PER_GENERATION = 4
 SETTLE_SECONDS = 0.05
 """The time allowed for work that follows a dispatch, such as its notification."""
 TRICKLE_SECONDS = 0.01
+STEADY_RATE = 50
+"""The runs per second during a backup."""
 _BYTES = {
     POSTGRESQL: "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables",
     SQLITE: "SELECT (page_count - freelist_count) * page_size "
@@ -319,6 +322,71 @@ def cold(system: System, size: Size) -> Turns:
         _drain(deployment)
 
 
+def retries(system: System, size: Size) -> Turns:
+    count = size.scaled(200)
+    with deploy(replace(system, module="actorjobs_bad_day"), POSTGRESQL, concurrency=100) as deployment:
+        client = deployment.start("burst")
+        worker = deployment.start_worker()
+        for turn in range(1 + size.repeat):
+            before = machine.precise_cpu_seconds(worker.pid, _postgres_pid())
+            deployment.request(client, count)
+            deployment.wait_until_succeeded(worker)
+            cpu = machine.precise_cpu_seconds(worker.pid, _postgres_pid()) - before
+            results = {"CPU per attempt, worker and server, ms": 1000 * cpu / (count * STORM_ATTEMPTS)}
+            yield results if turn else {}  # The first turn warms up.
+
+
+def fan_out(system: System, size: Size) -> Turns:
+    """Measure one durable run, in one turn because its children are the samples."""
+    count = size.scaled(500)
+    with deploy(replace(system, module="actorjobs_bad_day"), POSTGRESQL, fan_out=count) as deployment:
+        worker = deployment.start_worker()
+        deployment.request(deployment.start("burst"), 1)
+        deployment.wait_until_started(worker)  # The first child has started.
+        before = machine.precise_cpu_seconds(worker.pid, _postgres_pid())
+        deployment.dispatched += count
+        deployment.wait_until_succeeded(worker)
+        cpu = machine.precise_cpu_seconds(worker.pid, _postgres_pid()) - before
+        [replays] = deployment.query("SELECT max(attempt) - 1 FROM actorjobs_runs")
+    yield {"CPU per child, worker and server, ms": 1000 * cpu / count, "replays": replays}
+
+
+def backup(system: System, size: Size) -> Turns:
+    """Measure steady runs, in one turn because even another system's idle worker would load the server."""
+
+    def milliseconds(seconds: int) -> float:
+        count = size.scaled(seconds * STEADY_RATE)
+        before = machine.precise_cpu_seconds(_postgres_pid())
+        started_at = time.monotonic()
+        for number in range(count):
+            time.sleep(max(started_at + number / STEADY_RATE - time.monotonic(), 0))
+            deployment.request(client, 1)
+        deployment.wait_until_started(worker)
+        return 1000 * (machine.precise_cpu_seconds(_postgres_pid()) - before) / count
+
+    def measure() -> float:
+        milliseconds(2)  # Let the worker settle into the steady rate.
+        return milliseconds(10 * size.repeat)
+
+    step = size.scaled(5000)
+    with deploy(system, POSTGRESQL, concurrency=100) as deployment:
+        client = deployment.start("single")
+        bulk = deployment.start("bulk")
+        worker = deployment.start_worker()
+        deployment.request(client, 1)
+        deployment.wait_until_succeeded(worker)
+        usual = measure()
+        results = {"server CPU per run, ms": usual}
+        deployment.hold_snapshot()
+        for steps in range(1, 41):
+            deployment.request(bulk, step)
+            deployment.wait_until_started(worker)
+            if steps in (4, 40):
+                results[f"after {steps * step:,} runs, relative"] = measure() / usual
+        deployment.wait_until_succeeded(worker)
+    yield results
+
+
 def _drain(deployment: Deployment) -> None:
     worker = deployment.start_worker()
     deployment.wait_until_succeeded(worker)
@@ -377,4 +445,7 @@ WORKLOADS = (
     Workload("payload", payload, POSTGRESQL, (HUEY,)),
     Workload("cold", cold, POSTGRESQL, (CELERY, PROCRASTINATE)),
     Workload("startup", startup, SQLITE),
+    Workload("retries", retries, POSTGRESQL),
+    Workload("fan-out", fan_out, POSTGRESQL),
+    Workload("backup", backup, POSTGRESQL, (PGQUEUER,)),
 )

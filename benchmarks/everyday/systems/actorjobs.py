@@ -42,6 +42,14 @@ async def burst() -> None:
         await application.serve_async(lambda number: job.dispatch(number, PAYLOAD), in_flight=application.IN_FLIGHT)
 
 
+async def bulk() -> None:
+    async def request(numbers: list[int]) -> None:
+        await runtime.dispatch_many([job.envelope(number, PAYLOAD) for number in numbers])
+
+    async with runtime.client():
+        await application.serve_in_bulk(request)
+
+
 async def single() -> None:
     async with runtime.client():
         await application.serve_async(lambda number: job.dispatch(number, PAYLOAD))

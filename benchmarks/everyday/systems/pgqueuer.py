@@ -42,6 +42,14 @@ async def single() -> None:
     await application.serve_async(lambda number: queries.enqueue("work", _encode(number)))
 
 
+async def bulk() -> None:
+    async def request(numbers: list[int]) -> None:
+        await queries.enqueue(["work"] * len(numbers), list(map(_encode, numbers)), [0] * len(numbers))
+
+    _, queries = await _connect()
+    await application.serve_in_bulk(request)
+
+
 async def key() -> None:
     _, queries = await _connect()
     await application.serve_async(lambda number: queries.enqueue("work", _encode(number), dedupe_key=f"order-{number}"))
