@@ -380,11 +380,12 @@ def _compile_among(element: _Among, compiler: Any, **options: Any) -> Any:
     return compiler.process(as_array if ADAPTERS[compiler.dialect.name].binds_arrays else as_list, **options)
 
 
-ID_ARRAY_SQL = "CAST(CAST({0} AS text[]) AS uuid[])"
+ID_ARRAY_SQL = "CAST((SELECT CAST(CAST({0} AS text[]) AS uuid[])) AS uuid[])"
 """A template that converts the array parameter `{0}` to IDs, if arrays are supported.
 
 The parameter is text, because an array of UUIDs makes asyncpg read the catalog on each
-new connection.
+new connection. The subquery hides the array's length. A plan for one ID looks cheaper than
+the cached plan for ten, so PostgreSQL would plan the statement again for every execution.
 """
 
 
