@@ -135,7 +135,12 @@ class StoreContext:
         return await self.database.read(lambda connection: connection.execute(query).all())
 
     def fetch_all(
-        self, connection: Connection, query: Executable, *, owners: Mapping[str, str] | None = None
+        self,
+        connection: Connection,
+        query: Executable,
+        parameters: Mapping[str, Any] | None = None,
+        *,
+        owners: Mapping[str, str] | None = None,
     ) -> Sequence[Row]:
         """Execute a query and return its rows, decrypted where the key is available.
 
@@ -143,7 +148,7 @@ class StoreContext:
         select the owner's `run_id`, `id` or `name`. For a join, `owners` maps each
         encrypted column to its owner's column.
         """
-        rows = connection.execute(query).mappings().all()
+        rows = connection.execute(query, parameters).mappings().all()
         return rows if self.cipher.keys is None else [self.cipher.decrypt_row(row, owners) for row in rows]
 
     def fetch_one(self, connection: Connection, query: Executable) -> Row | None:

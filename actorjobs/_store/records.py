@@ -210,7 +210,7 @@ class UnblockResult:
         callbacks: The batch callbacks that were dispatched.
         ended: The IDs of the batches that finished, which must be checked next.
         batches: The IDs of the parents of those batches, which must be checked too.
-        has_more: Whether another call may unblock more runs.
+        has_more: Whether another call may advance more runs or batches.
         deferred: The IDs of runs to check again, because a handler is awaiting their
             result but the handler's run was locked.
     """

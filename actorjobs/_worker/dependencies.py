@@ -111,7 +111,11 @@ class DependencyResolver(Subscriber):
 
     async def _sweep(self) -> bool:
         started_at = self._clock.monotonic()
-        if self._publish(await self._store.dependencies.sweep()):
+        result = await self._store.dependencies.sweep()
+        has_changed = self._publish(result)
+        # On a busy store, most sweeps find a run that a check was about to unblock, so a change
+        # does not indicate a backlog. A virtual clock has no timer that would repeat the sweep.
+        if result.has_more or (has_changed and self._clock.is_virtual):
             return True
         await throttle(self._clock, started_at, share=1 / 10)
         return False

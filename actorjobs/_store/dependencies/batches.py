@@ -651,10 +651,12 @@ def perform_actions(
     return len(changes), [envelope for envelope, _ in called]
 
 
+_PARENTS = select(batches.c.parent).where(among(batches.c.id), batches.c.parent.is_not(None))
+
+
 def find_parent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the IDs of the parents of these batches."""
-    query = select(batches.c.parent).where(among(batches.c.id, ids), batches.c.parent.is_not(None))
-    return set(connection.execute(query).scalars()) if ids else set()
+    return set(connection.execute(_PARENTS, {"ids": list(ids)}).scalars()) if ids else set()
 
 
 def reopen_batches(connection: Connection, rows: Sequence[Row]) -> None:

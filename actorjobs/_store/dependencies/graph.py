@@ -244,9 +244,16 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
 
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the batches that depend on these IDs, directly or through blocked runs."""
-    rows = list(_traverse(connection, _DEPENDENTS, ids, lambda row: row.id))
+    return find_affected(connection, ids)[1]
+
+
+def find_affected(connection: Connection, ids: Collection[str]) -> tuple[set[str], set[str]]:
+    """Return the runs that these IDs block directly, and all batches that depend on the IDs."""
+    sources = set(ids)
+    rows = list(_traverse(connection, _DEPENDENTS, sources, lambda row: row.id))
+    blocked = {row.id for row in rows if row.id is not None and row.depends_on_id in sources}
     adopters = {row.dependent_id for row in rows if row.id is None}
-    return adopters | {parse_batch_id(row.batch) for row in rows if row.batch is not None}
+    return blocked, adopters | {parse_batch_id(row.batch) for row in rows if row.batch is not None}
 
 
 class Upstream:

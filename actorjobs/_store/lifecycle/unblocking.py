@@ -5,8 +5,8 @@ relies on two invariants:
 - Rows are kept until their dependent is unblocked. If a process dies after finishing a
   run but before unblocking its dependents, the next sweep finds the rows and unblocks
   them.
-- The update that unblocks a run applies only if the run is still blocked, so a run is
-  never unblocked twice.
+- A run is unblocked only while it is locked and still blocked, so it is never unblocked
+  twice.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
-from sqlalchemy import Connection, Table, bindparam, delete, func, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -28,6 +28,7 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
+    BatchAction,
     find_next_actions,
     find_parent_batches,
     find_pending_actions,
@@ -38,8 +39,8 @@ from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
     WITH_UPSTREAM,
+    find_affected,
     find_current_link,
-    find_dependent_batches,
     find_failed_dependencies,
     upstream_runs,
 )
@@ -50,8 +51,8 @@ from actorjobs._store.lifecycle import transitions as changes
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
-from actorjobs._store.schema.bulk import fetch_among, lock_rows, update_runs
-from actorjobs._store.schema.columns import among, read_id
+from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
+from actorjobs._store.schema.columns import among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import Row, row_to_summary
@@ -66,21 +67,36 @@ SMALL_TABLE_ROWS = 200
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
 _ANY_PENDING = text(f"""
-SELECT 1 FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
+SELECT 'dependency' FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
 UNION ALL
-SELECT 1 FROM (
+SELECT 'batch' FROM (
   SELECT id FROM actorjobs_batches WHERE namespace = :namespace AND state IN ('open', 'running') LIMIT 1) found
 UNION ALL
-SELECT 1 FROM (SELECT 1 AS one) one WHERE {HAS_WAITS_SQL}
+SELECT 'wait' FROM (SELECT 1 AS one) one WHERE {HAS_WAITS_SQL}
 """)
 _FIRST_ROWS = text(f"""
-SELECT * FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TABLE_ROWS}) found
+SELECT 'dependency', depends_on_id FROM (
+  SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TABLE_ROWS}) found
 UNION ALL
-SELECT * FROM (SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}' LIMIT {SMALL_TABLE_ROWS}) found
+SELECT 'wait', awaited_id FROM (
+  SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}' LIMIT {SMALL_TABLE_ROWS}) found
 """)
-_OF_BLOCKED = select(dependencies).join(runs, runs.c.id == dependencies.c.dependent_id).where(*IS_BLOCKED)
-_BLOCKED = _OF_BLOCKED.with_only_columns(dependencies.c.dependent_id).distinct()
-_BLOCKED_BY = _BLOCKED.where(among(dependencies.c.depends_on_id))
+_BLOCKED = (
+    select(dependencies.c.dependent_id)
+    .join(runs, runs.c.id == dependencies.c.dependent_id)
+    .where(*IS_BLOCKED)
+    .distinct()
+)
+_LOCK_BLOCKED = (
+    select(
+        *runs.c["id", "queue", "job"],
+        (runs.c.attempt + 1).label("next_attempt"),
+        (runs.c.seq + 1).label("next_seq"),
+        runs.c.uniqueness_config.is_not(None).label("is_unique"),
+    )
+    .where(among(runs.c.id), unindexed(*IS_BLOCKED))
+    .with_for_update(skip_locked=True)
+)
 _RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
     runs, runs.c.id == dependencies.c.depends_on_id
 )
@@ -127,33 +143,38 @@ class DependencyStore(Repository):
         first = await self._context.database.write(
             lambda connection: list(connection.execute(_FIRST_ROWS)), only="one statement"
         )
-        if len(first) < SMALL_TABLE_ROWS:
-            ended = {read_id(row[0]) for row in first}.intersection(ended)
-        if not ended and not batch_ids:
-            return UnblockResult()
-        signal = partial(signal_waits, self._context, ended=ended)
-        resumed, deferred = await self._context.database.write(signal, only="polling") if ended else ((), ())
+        awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
+        depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
+        signal = partial(signal_waits, self._context, ended=awaited)
+        resumed, deferred = await self._context.database.write(signal, only="polling") if awaited else ((), ())
 
         def find(connection: Connection) -> Candidates:
-            ids = {"ids": list(ended)}
-            run_ids = connection.execute(_BLOCKED_BY.limit(BATCH_SIZE), ids).scalars().all() if ended else ()
-            return run_ids, {*batch_ids, *find_dependent_batches(connection, ended)}
+            run_ids, dependent_batches = find_affected(connection, depended_on)
+            return sorted(run_ids)[:BATCH_SIZE], dependent_batches.union(batch_ids)
 
-        return replace(_with_due(await self._advance(find), resumed), deferred=list(deferred))
+        result = await self._advance(find) if depended_on or batch_ids else UnblockResult()
+        return replace(result, due=(*result.due, *resumed), deferred=list(deferred))
 
     async def sweep(self) -> UnblockResult:
         """Advance all runs and batches that a call to `unblock` has missed."""
         parameters = {"namespace": self._context.namespace}
-        check = self._context.database.write(
-            lambda connection: list(connection.execute(_ANY_PENDING, parameters)), only="one statement"
+        pending = await self._context.database.write(
+            lambda connection: {row[0] for row in connection.execute(_ANY_PENDING, parameters)}, only="one statement"
         )
-        if not await check:
+        if not pending:
             return UnblockResult()
-        resumed = await self._context.database.write(self._wake_missed, only="polling")
-        return _with_due(await self._advance(self._find_missed), resumed)
+        woken = UnblockResult()
+        if "wait" in pending:
+            woken = await self._context.database.write(self._wake_missed, only="polling")
+        result = await self._advance(self._find_missed)
+        return replace(result, due=(*result.due, *woken.due), has_more=result.has_more or woken.has_more)
 
-    def _wake_missed(self, connection: Connection) -> Sequence[NextAttempt]:
-        return [*signal_waits(self._context, connection)[0], *adopt_messages(self._context, connection, None)]
+    def _wake_missed(self, connection: Connection) -> UnblockResult:
+        resumed, deferred = signal_waits(self._context, connection)
+        recipients = adopt_messages(self._context, connection, None)
+        # Require progress, or a run that stays locked would make the sweep spin.
+        has_more_waits = bool(resumed and deferred)
+        return UnblockResult(due=(*resumed, *recipients), has_more=has_more_waits or bool(recipients))
 
     def _find_missed(self, connection: Connection) -> Candidates:
         namespace = self._context.namespace
@@ -168,17 +189,16 @@ class DependencyStore(Repository):
         process or the next sweep handles them.
         """
 
-        def has_work(connection: Connection) -> bool:
+        def find_ready(connection: Connection) -> _Ready:
             run_ids, batch_ids = find(connection)
-            return bool(
-                _decide(connection, run_ids) or find_next_actions(connection, batch_ids, self._context.now(connection))
-            )
+            actions = _find_actions(self._context, connection, batch_ids)
+            is_full_page = max(len(run_ids), len(actions)) >= BATCH_SIZE
+            return _Ready(list(_decide(connection, run_ids)), list(actions), is_full_page)
 
-        if not await self._context.database.read(has_work):
+        ready = await self._context.database.read(find_ready)
+        if not ready.run_ids and not ready.batch_ids:
             return UnblockResult()
-        return await self._context.database.write(
-            lambda connection: _apply(self._context, connection, *find(connection))
-        )
+        return await self._context.database.write(partial(_apply, self._context, ready=ready))
 
     @writes
     def resume(self, connection: Connection, batch_id: str) -> None:
@@ -230,47 +250,58 @@ class DependencyStore(Repository):
         return _fetch_dependencies(connection, _DEPENDENCIES.where(*is_dead, is_still_blocked).limit(limit))
 
 
-def _apply(
-    context: StoreContext, connection: Connection, run_ids: Collection[str], batch_ids: Collection[str]
-) -> UnblockResult:
-    """Advance those of the runs and batches that are ready and can be locked."""
-    actions = find_next_actions(connection, _lock(connection, batches, batch_ids), context.now(connection))
-    decisions = _lock_and_decide(connection, run_ids)
+def _filter_referenced(ended: Collection[str], first_ids: Sequence[Any]) -> Collection[str]:
+    """Return the IDs in `ended` that a table may refer to, given the IDs in its first rows."""
+    if len(first_ids) >= SMALL_TABLE_ROWS:
+        return ended
+    return set(map(read_id, first_ids)).intersection(ended)
+
+
+class _Ready(NamedTuple):
+    """The runs and batches that can advance, according to a read without locks."""
+
+    run_ids: list[str]
+    batch_ids: list[str]
+    is_full_page: bool
+
+
+def _apply(context: StoreContext, connection: Connection, ready: _Ready) -> UnblockResult:
+    """Advance those of the runs and batches that can be locked and are still ready."""
+    actions = _find_actions(context, connection, _lock(connection, batches, ready.batch_ids))
+    result = _advance_runs(context, connection, ready.run_ids) if ready.run_ids else UnblockResult()
+    taken, called = perform_actions(context, connection, actions)
+    if not (result.due or result.canceled or result.failed or taken):  # Everything was left to other processes.
+        return UnblockResult()
+    ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
+    parents = list(find_parent_batches(connection, ended))
+    return replace(result, callbacks=called, ended=ended, batches=parents, has_more=ready.is_full_page)
+
+
+def _find_actions(context: StoreContext, connection: Connection, batch_ids: Collection[str]) -> dict[str, BatchAction]:
+    return find_next_actions(connection, batch_ids, context.now(connection)) if batch_ids else {}
+
+
+def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[str]) -> UnblockResult:
+    """Unblock, cancel or dead-letter the runs that no longer need to wait."""
+    locked = {row["id"]: row for row in connection.execute(_LOCK_BLOCKED, {"ids": run_ids}).mappings()}
+    decisions = _decide_locked(connection, sorted(locked))
     reasons = {run_id: reason for run_id, reason in decisions.items() if reason}
     ready = [run_id for run_id in decisions if run_id not in reasons]
-    missing = _find_missing_inputs(connection, ready)
-    ready = [run_id for run_id in ready if run_id not in missing]
-    payloads, sources, deferred, rejected = _merge_payloads(context, connection, ready)
-    reasons |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
-    skipped = deferred.union(rejected, reasons)
+    inputs = _merge_payloads(context, connection, ready)
+    reasons |= dict.fromkeys(inputs.corrupt, CORRUPT_INPUT_REASON)
+    skipped = inputs.deferred.union(inputs.rejected, inputs.corrupt)
+    free = [locked[run_id] for run_id in ready if run_id not in skipped]
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
-    free = [run_id for run_id in ready if run_id not in skipped]
-    ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
-    merged = {run_id: {"payload": payloads[run_id], "input_from": source} for run_id, source in sources.items()}
-    canceled = _start_unique(context, connection, free, merged, now)
-    due = _start(connection, free, merged, now)
+    due, canceled = _start(context, connection, free, inputs.merged, now)
     canceled += _finish(connection, reasons, RunState.CANCELED, now)
-    failed = _finish(connection, missing | rejected, RunState.DEAD_LETTERED, now)
-    taken, called = perform_actions(context, connection, actions)
-    if not (due or canceled or failed or taken):  # Everything was left to other processes.
-        return UnblockResult()
-    return UnblockResult(
-        due=due,
-        canceled=canceled,
-        failed=failed,
-        callbacks=called,
-        ended=ended,
-        batches=list(find_parent_batches(connection, ended)),
-        has_more=len(run_ids) >= BATCH_SIZE,
-    )
+    failed = _finish(connection, inputs.rejected, RunState.DEAD_LETTERED, now)
+    return UnblockResult(due=due, canceled=canceled, failed=failed)
 
 
-def _lock_and_decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
-    """Return the decisions of `_decide` for which the necessary rows could be locked."""
+def _decide_locked(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+    """Call `_decide` for locked runs, omitting the cancellations whose cause cannot be locked."""
     decisions = _decide(connection, run_ids)
-    locked = _lock(connection, runs, decisions)
-    decisions = {run_id: reason for run_id, reason in decisions.items() if run_id in locked}
     to_cancel = [run_id for run_id, reason in decisions.items() if reason]
     if to_cancel:
         # A dependency may be retried or replayed concurrently, and then its dependents must
@@ -286,12 +317,10 @@ def _lock_and_decide(connection: Connection, run_ids: Collection[str]) -> dict[s
 
 def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
     """Lock the rows that are not already locked, and return their IDs."""
+    if not ids:
+        return set()
     query = select(table.c.id).where(among(table.c.id, ids)).with_for_update(skip_locked=True)
-    return set(connection.execute(query).scalars()) if ids else set()
-
-
-def _with_due(result: UnblockResult, more: Sequence[NextAttempt]) -> UnblockResult:
-    return replace(result, due=(*result.due, *more)) if more else result
+    return set(connection.execute(query).scalars())
 
 
 _DEPENDENCIES = select(
@@ -311,6 +340,7 @@ def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
 _UNMET = (
     select(dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id)
     .select_from(WITH_UPSTREAM)
+    .where(among(dependencies.c.dependent_id))
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
     .where(or_(batches.c.state.is_(None), batches.c.state != BatchState.SUCCEEDED.value))
 )
@@ -323,7 +353,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
         A mapping from run ID to `None` if the run may start, or to the reason why it
             never will. Runs that must keep waiting are omitted.
     """
-    rows = connection.execute(_UNMET.where(dependencies.c.dependent_id.in_(run_ids))).all() if run_ids else ()
+    rows = connection.execute(_UNMET, {"ids": list(run_ids)}).all() if run_ids else ()
     blocked: set[str] = set()
     reasons: dict[str, str] = {}
     for run_id, depends_on_id, state, batch in rows:
@@ -339,75 +369,54 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
 
 
 def _start(
-    connection: Connection, run_ids: Sequence[str], merged: Mapping[str, Row], now: datetime
-) -> Sequence[NextAttempt]:
-    """Unblock these runs with their merged payloads."""
-    if not run_ids:
-        return ()
-    # A unique run is no longer blocked, and a duplicate may already have replaced its payload.
-    blocked = fetch_among(connection, select(runs.c.id).where(*IS_BLOCKED), runs.c.id, merged.keys() & run_ids)
-    update_runs(connection, {row["id"]: merged[row["id"]] for row in blocked})
-    is_selected = runs.c.id.in_(run_ids)
-    connection.execute(update(runs).where(is_selected, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
-    connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(run_ids)))
-    query = select(runs.c.queue, runs.c.job, runs.c.id, runs.c.attempt + 1).where(is_selected)
-    return tuple(map(NextAttempt._make, connection.execute(query)))
+    context: StoreContext, connection: Connection, rows: Sequence[Row], merged: Mapping[str, Row], now: datetime
+) -> tuple[list[NextAttempt], list[RunSummary]]:
+    """Unblock locked runs with their merged payloads.
+
+    Returns:
+        The runs that became due, and the unique runs that were canceled instead.
+    """
+    values = {row["id"]: {"available_at": now, "seq": row["next_seq"], **merged.get(row["id"], {})} for row in rows}
+    unique = {row["id"]: values[row["id"]] for row in rows if row["is_unique"]}
+    canceled = _start_unique(context, connection, unique, now) if unique else []
+    update_runs(connection, {run_id: values[run_id] for run_id in values if run_id not in unique})
+    canceled_ids = {run.run_id for run in canceled}
+    started = [row for row in rows if row["id"] not in canceled_ids]
+    delete_among(connection, dependencies.c.dependent_id, [row["id"] for row in started])
+    return [NextAttempt(row["queue"], row["job"], row["id"], row["next_attempt"]) for row in started], canceled
 
 
 def _start_unique(
-    context: StoreContext,
-    connection: Connection,
-    run_ids: list[str],
-    merged: Mapping[str, Row],
-    now: datetime,
+    context: StoreContext, connection: Connection, values: Mapping[str, Row], now: datetime
 ) -> list[RunSummary]:
-    """Acquire the unique keys of the unique runs in `run_ids`.
-
-    A run that cannot acquire its key, for example because a duplicate holds it, is
-    canceled and removed from the `run_ids` list.
+    """Acquire the keys of locked unique runs, and give the runs their new `values`.
 
     Returns:
-        The canceled runs.
+        The runs that were canceled because they could not acquire their keys.
     """
-    unique = select(runs).where(runs.c.uniqueness_config.is_not(None), *IS_BLOCKED)
-    rows = context.fetch_by_id(connection, unique, run_ids, lock=True)
+    rows = context.fetch_by_id(connection, select(runs), values, lock=True)
     new: list[NewRun] = []
-    values: dict[str, Row] = {}
     reasons: dict[str, str] = {}
     for run_id, row in rows.items():
-        completed = merged.get(run_id, {})
-        values[run_id] = {"available_at": now, "seq": row["seq"] + 1, **completed}
         try:
-            payload = context.cipher.decrypt(run_id, completed.get("payload", row["payload"]))
+            payload = context.cipher.decrypt(run_id, values[run_id].get("payload", row["payload"]))
             envelope, new_row = describe_as_dispatch(context, row, payload)
-            new.append((envelope, new_row | {"input_from": completed.get("input_from")}))
+            new.append((envelope, new_row | {"input_from": values[run_id].get("input_from")}))
         except ActorJobsError as error:
             reasons[run_id] = f"its unique key could not be acquired: {error}"
     duplicates = start_unique(context, connection, new, values, now)
     reasons |= {
         run_id: f"duplicate of run {other}, which does the work instead" for run_id, other in duplicates.items()
     }
-    run_ids[:] = [run_id for run_id in run_ids if run_id not in reasons]
     canceled = _finish(connection, reasons, RunState.CANCELED, now)
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
 
 
-def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str, str]:
-    """Find the runs that need a result that was not stored.
-
-    Each run's ID maps to the reason why the run fails.
-    """
-    query = _RUN_DEPENDENCIES.where(dependencies.c.input_fields.is_not(None), runs.c.reason == RESULT_REJECTED)
-    return {
-        row["dependent_id"]: f"the required result of run {row['depends_on_id']} could not be stored. "
-        "Fix the error recorded on that run, then dispatch the chain again"
-        for row in fetch_among(connection, query, dependencies.c.dependent_id, run_ids)
-    }
-
-
 def _finish(connection: Connection, reasons: Mapping[str, str], state: RunState, now: datetime) -> list[RunSummary]:
     """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
+    if not reasons:
+        return []
     rows = lock_rows(connection, select(runs).where(*IS_BLOCKED), reasons)
     if rows:
         changes.finish_blocked(connection, rows, state, now, reasons)
@@ -417,39 +426,44 @@ def _finish(connection: Connection, reasons: Mapping[str, str], state: RunState,
 class _Inputs(NamedTuple):
     """The outcome of merging results into payloads, by run ID."""
 
-    payloads: dict[str, str | None]
-    """The new payloads in stored form, or `None` if the payload or the result is corrupt."""
-    sources: dict[str, str]
-    """The run whose result each new payload includes."""
+    merged: dict[str, Row]
+    """The new values of `payload`, in stored form, and of `input_from`."""
+    corrupt: set[str]
+    """The runs whose payload or input cannot be read."""
     deferred: set[str]
     """The runs that need an encryption key that this process lacks."""
     rejected: dict[str, str]
     """The reasons why runs cannot take their input."""
 
 
+_INPUTS = (
+    select(
+        dependencies,
+        *runs.c["job", "payload"],
+        *upstream_runs.c["result", "result_version"],
+        upstream_runs.c.version.label("upstream_version"),
+        upstream_runs.c.reason.label("upstream_reason"),
+    )
+    .join(runs, runs.c.id == dependencies.c.dependent_id)
+    .join(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
+    .where(among(dependencies.c.dependent_id))
+    .where(or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)))
+)
+
+
 def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequence[str]) -> _Inputs:
     """Merge the results of dependencies into the payloads of the runs that take them."""
-    query = (
-        select(
-            dependencies,
-            *runs.c["job", "payload"],
-            upstream_runs.c.version.label("upstream_version"),
-            upstream_runs.c.result_version,
-            upstream_runs.c.result,
-        )
-        .join(runs, runs.c.id == dependencies.c.dependent_id)
-        .join(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
-        .where(
-            dependencies.c.dependent_id.in_(run_ids),
-            or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)),
-        )
-    )
-    inputs = _Inputs({}, {}, set(), {})
+    inputs = _Inputs(merged={}, corrupt=set(), deferred=set(), rejected={})
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
-    rows = context.fetch_all(connection, query, owners=owners) if run_ids else ()
+    rows = context.fetch_all(connection, _INPUTS, {"ids": run_ids}, owners=owners) if run_ids else ()
     for row in rows:
         run_id = row["dependent_id"]
-        if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
+        if row["input_fields"] is not None and row["upstream_reason"] == RESULT_REJECTED:
+            inputs.rejected[run_id] = (
+                f"the required result of run {row['depends_on_id']} could not be stored. "
+                "Fix the error recorded on that run, then dispatch the chain again"
+            )
+        elif is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
             inputs.deferred.add(run_id)
         elif row["input_fields"] is not None:
             returned = row["result_version"] or row["upstream_version"]
@@ -462,7 +476,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             try:
                 payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
             except (TypeError, ValueError):
-                inputs.payloads[run_id] = None
+                inputs.corrupt.add(run_id)
                 continue
             definition = context.jobs.definitions.get(row["job"])
             limit = MAX_SIZE if definition is None else definition.max_size
@@ -472,6 +486,6 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
                     f"limit is {limit:,}. Raise the max_size= of {row['job']} (up to 4 MiB), then retry this run"
                 )
             else:
-                inputs.payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
-                inputs.sources[run_id] = row["depends_on_id"]
+                stored = context.cipher.encrypt(row["job"], run_id, payload, "payload")
+                inputs.merged[run_id] = {"payload": stored, "input_from": row["depends_on_id"]}
     return inputs

@@ -135,6 +135,15 @@ async def unblock_links(trial: Trial, rule: Unique | None = None, has_duplicates
     assert {claim.run_id: claim.payload for claim in await take(trial.store)} == dict.fromkeys(ids, '{"n":7}')
 
 
+@operation(at_most=12)
+async def unblock_one_link(trial: Trial) -> None:
+    [claim] = await start(trial, [envelope()])
+    await accepted(trial.store, after(claim.run_id, input_fields=("n",), payload={}))
+    ended = await finish(trial, [claim], result='{"n":7}')
+    with trial.measure():
+        assert (await trial.store.dependencies.unblock(ended, ())).due
+
+
 @operation()
 async def advance_long_chain(trial: Trial) -> None:
     links = [envelope()]
