@@ -184,6 +184,9 @@ class ChunkPerformer:
                 results[attempt] = classify_internal_error(run, error)
             if clock.monotonic() >= deadline:
                 break
+        for attempt, _ in prepared:  # These members missed the deadline, and are released below.
+            if attempt.span is not None:
+                attempt.span.end(release_claim(attempt.claim))
         if payloads:
             results |= zip(payloads, await self._call(payloads, list(results), definition, slot), strict=True)
         settlements = [await self._executor.finish(attempt, result) for attempt, result in results.items()]

@@ -355,6 +355,23 @@ async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeyp
     assert calls(await perform(sqlite_url, on_loop, envelopes)) == [[0, 1], [2, 3]]
 
 
+@pytest.mark.slow
+async def test_the_spans_of_released_runs_end(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._worker.chunks.PREPARE_SECONDS", 0)
+    exporter = InMemorySpanExporter()
+    processor = SimpleSpanProcessor(exporter)
+    started: list[object] = []
+
+    def on_start(span: object, **_: object) -> None:
+        started.append(span)
+
+    monkeypatch.setattr(processor, "on_start", on_start)
+    provider = TracerProvider()
+    provider.add_span_processor(processor)
+    await perform(sqlite_url, on_loop, on_loop.envelopes(make_items()), tracer_provider=provider)
+    assert len(exporter.get_finished_spans()) == len(started)
+
+
 async def test_the_span_of_a_call_links_to_the_span_of_each_run(sqlite_url: str) -> None:
     exporter = InMemorySpanExporter()
     provider = TracerProvider()
