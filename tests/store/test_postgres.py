@@ -8,7 +8,7 @@ import shutil
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -528,6 +528,32 @@ async def test_claim_from_the_cursor_asks_for_a_full_scan(store: Store, monkeypa
     assert (full.next_due, full.is_deferred) == (None, False)
     assert from_cursor.is_deferred
     assert from_cursor.next_due is not None
+
+
+async def test_claim_from_a_paused_queue_keeps_the_cursor(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan_cursor, "CHEAP_SECONDS", 0.0)
+    monkeypatch.setattr(scan_cursor, "SERVER_SHARE", 1e-9)
+    monkeypatch.setattr(scan_cursor, "SLACK", timedelta())
+    assert await take(store) == []
+    [urgent] = await accepted(store, envelope(priority=9))
+    await store.queues.set(QUEUE, is_paused=True)
+    assert await take(store) == []
+    await store.queues.set(QUEUE, is_paused=False)
+    await accepted(store, envelope(priority=0))
+    assert [claim.run_id for claim in await take(store, limit=1)] == [urgent]
+
+
+async def test_polls_report_an_overdue_run_until_it_expires(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The expiry task has its own timer, so it does not see the result of every poll."""
+    monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", -1.0)
+    monkeypatch.setattr(scan_cursor, "FULL_SCAN_INTERVAL", 3600.0)
+    monkeypatch.setattr(scan_cursor, "SLACK", timedelta())
+    await store.queues.poll("worker", [])
+    await accepted(store, envelope(expires_in=0))
+    for _ in range(4):
+        assert "expiry" in (await store.queues.poll("worker", [])).sweeps
+    await store.retention.expire(1)
+    assert "expiry" not in (await store.queues.poll("worker", [])).sweeps
 
 
 async def test_notifications_include_their_queue(stores: Stores, store: Store, postgres_url: str) -> None:

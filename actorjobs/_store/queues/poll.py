@@ -111,7 +111,7 @@ UNION ALL SELECT 'rescue', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXIS
   WHERE namespace = :ns AND id <> :owner AND died_at IS NULL)
 UNION ALL SELECT 'schedules', '', '', 0, min(due_at) FROM actorjobs_schedules WHERE namespace = :ns
 UNION ALL SELECT 'expiry', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
-  WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at BETWEEN :since AND {now})
+  WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at BETWEEN :expiry_since AND {now})
 UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one
   WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies) OR {HAS_WAITS_SQL}
   OR EXISTS (SELECT 1 FROM actorjobs_batches WHERE namespace = :ns AND state IN ('open', 'running'))"""

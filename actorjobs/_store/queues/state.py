@@ -57,6 +57,11 @@ class QueueStore(Repository):
         """The last poll's snapshot. The next poll tracks its queues and keys."""
         self._has_running = False
         """Whether the last full scan found runs of this worker, which may include orphans."""
+        self._overdue_since: datetime | None = None
+        """The start of the last poll's search for runs to expire, if it found any.
+
+        The expiry task does not see every poll, so the search must not move past these runs.
+        """
 
     async def declare(self, names: Sequence[str]) -> None:
         """Create the rows of these queues if they are missing."""
@@ -101,7 +106,9 @@ class QueueStore(Repository):
         clock = self._context.clock
         search = self._cursor.begin()
         values = {"ns": self._context.namespace, "owner": owner, "queues": dialect.syntax.pack(names or ())}
-        values |= {"since": search.since[0], "has_all": int(names is None)}
+        since = search.since[0]
+        expiry_since = min(since, self._overdue_since or since)
+        values |= {"since": since, "expiry_since": expiry_since, "has_all": int(names is None)}
         values |= {
             "limited": dialect.syntax.pack(list(self._snapshot.partitions)),
             "keys": dialect.syntax.pack(list(self._snapshot.keys)),
@@ -153,6 +160,7 @@ class QueueStore(Repository):
                 case _:
                     if kind != "schedules" or (at is not None and seconds < SOON_SECONDS):
                         result.sweeps.add(kind)
+        self._overdue_since = expiry_since if "expiry" in result.sweeps else None
         available_in = snapshot.available_in(self._context.partitions, to_micros(now))
         self._snapshot = snapshot
         result.limited.update(snapshot.partitions)

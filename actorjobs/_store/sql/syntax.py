@@ -76,14 +76,14 @@ def union_all(queries: Sequence[str]) -> str:
 
 @cache
 def statement(syntax: SqlSyntax, sql: str) -> TextClause:
-    """Build a text statement whose `now`, `at`, and `since` parameters are timestamps.
+    """Build a text statement whose `now`, `at`, `since`, and `expiry_since` parameters are timestamps.
 
     The parameters `ids`, `jobs`, `keys`, `queues`, and `limited` are lists, whose values
     must come from `pack` or `pack_ids`.
 
     The result is cached, because all stores use the same statements.
     """
-    timestamps = sorted(set(re.findall(r":(now|at|since|each_since\w*)\b", sql)))
+    timestamps = sorted(set(re.findall(r":(now|at|since|expiry_since|each_since\w*)\b", sql)))
     parameters: list[Any] = [bindparam(name, type_=UtcDateTime) for name in timestamps]
     lists = ("ids", "jobs", "keys", "queues", "limited") if syntax.expands_lists else ()
     parameters += [bindparam(name, expanding=True) for name in lists if f":{name}" in sql]

@@ -296,7 +296,8 @@ def _build_claim(lost_attempts: str) -> str:
 
     Every row ends with the current time, the duration of the scan, and the queue. An empty
     claim returns one row, whose other columns are NULL. If `MAX_CONCURRENT_CLAIMS` other
-    claims are running, the duration is NULL too.
+    claims are running, the duration is NULL too. The time is NULL if the queue is paused,
+    so that the scan cursor does not move past its due runs.
 
     It does one index seek per priority, highest first, and stops at the limit. A single
     ordered scan would read every higher-priority run that is not due yet.
@@ -328,7 +329,8 @@ claimed AS (
     attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
   WHERE r.id = ANY (CAST((SELECT ids FROM scanned) AS uuid[]))
   RETURNING {CLAIMED_SQL})
-SELECT claimed.*, {{now}} AS now, CASE WHEN is_owned THEN date_part('epoch', scanned.at - turn.at) END AS seconds,
+SELECT claimed.*, CASE WHEN NOT {_IS_PAUSED} THEN {{now}} END AS now,
+  CASE WHEN is_owned THEN date_part('epoch', scanned.at - turn.at) END AS seconds,
   CAST(:queue AS varchar) AS requested
 FROM turn CROSS JOIN scanned LEFT JOIN claimed ON true
 """
