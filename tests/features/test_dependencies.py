@@ -7,6 +7,8 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
+from actorjobs._model.run import new_id
+from actorjobs._runtime.internals import get_session, get_store
 from tests.conftest import MakeRuntime
 
 
@@ -77,3 +79,18 @@ async def test_virtual_clock_does_not_wait_for_blocked_runs(make_runtime: MakeRu
         assert (await second.run()).state is aj.RunState.SCHEDULED
         await clock.advance(minutes=2)
         assert (await third.run()).state is aj.RunState.SUCCEEDED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("page_size", "repeats"), [(1, True), (2, False)])
+async def test_sweep_repeats_at_once_only_after_a_full_page(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, page_size: int, repeats: bool
+) -> None:
+    monkeypatch.setattr("actorjobs._store.lifecycle.unblocking.BATCH_SIZE", page_size)
+    monkeypatch.setattr("actorjobs._worker.maintenance.task.MAX_THROTTLE_SECONDS", 0)
+    async with make_runtime(add).client() as runtime:
+        batches = get_store(runtime).batches
+        batch_id = await batches.open(new_id(), "empty")
+        await batches.seal(batch_id)
+        assert await get_session(runtime)._resolver.sweep_task.run() is repeats
+        assert (await batches.get(batch_id)).ended_at is not None

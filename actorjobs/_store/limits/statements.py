@@ -110,11 +110,12 @@ claimed AS (
   {start} WHERE id = ANY (ARRAY(SELECT id FROM due)) AND (SELECT bool_and(job = ANY(:limited)) FROM due)
   RETURNING {columns})
 SELECT claimed.*, free FROM capacity LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR free <= 0"""
-_OTHER_PARTITIONS: Final = (
-    "partition_key = '' AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9)",
-    "partition_key > '' AND partition_key < :partition_key",
-    "partition_key > :partition_key",
-)
+# Each probe is ordered, or a plan made behind a connection pooler could scan the table.
+_OTHER_RUNS: Final = """
+(SELECT 1 FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
+  SELECT 1 {due} AND partition_key = '' AND priority = levels.priority ORDER BY available_at LIMIT 1) one LIMIT 1),
+(SELECT 1 {due} AND partition_key > '' AND partition_key < :partition_key ORDER BY partition_key LIMIT 1),
+(SELECT 1 {due} AND partition_key > :partition_key ORDER BY partition_key LIMIT 1)"""
 
 # The rank comes first, because on MySQL each assignment sees the earlier ones.
 SET_ORDER_KEY_SQL: Final = f"""order_rank = CASE WHEN order_key = {{order_key}} THEN order_rank
@@ -152,8 +153,7 @@ def select_keys_sql(syntax: SqlSyntax, lock: Literal["wait", "skip"] | None) -> 
     If `lock` is set, the rows are locked. The value of `lock` selects whether rows
     that another transaction has locked are waited for or skipped.
     """
-    is_listed = syntax.in_list.format(column="name", name="keys")
-    rows = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {is_listed}"
+    rows = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {syntax.in_keys}"
     if lock == "wait":
         # Sort by an expression, or PostgreSQL would read all keys to get them in index order.
         return syntax.lock_with_timeout.format(rows=rows, order="ORDER BY concat(name, '')" if syntax.locks else "")
@@ -174,6 +174,9 @@ class PartitionSql:
         due = f"actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')}"
         skipping = syntax.skip_locked
         in_queue = "namespace = :ns AND queue = :queue"
+        opaque = syntax.opaque.format
+        in_opaque_queue = f"namespace = :ns AND queue = {opaque(':queue', 'text')}"
+        self._limit = opaque(":most", "int")
         is_free = f"""available_at <= {now} AND (expires_at IS NULL OR expires_at > {now})
   AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
@@ -192,21 +195,23 @@ JOIN actorjobs_runs r ON r.id = parked.id"""
         ]
         self._first = [
             f"""
-SELECT partition_key, available_at, id FROM {due} WHERE {in_queue} AND {waiting} AND partition_key = :each_key
+SELECT partition_key, available_at, id FROM {due}
+WHERE {in_opaque_queue} AND {waiting} AND partition_key = {opaque(":each_key", "text")}
   AND available_at >= :each_since AND {claimable}
-ORDER BY priority, available_at LIMIT :each_most"""
+ORDER BY priority, available_at LIMIT {opaque(":each_most", "int")}"""
             for waiting in syntax.is_waiting
         ]
-        first_runs = f"""FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND partition_key = :partition_key
+        first_runs = f"""FROM {due}
+WHERE {in_opaque_queue} AND {WAITING_SQL} AND partition_key = {opaque(":partition_key", "text")}
   AND available_at >= :since AND {claimable} ORDER BY priority, available_at"""
         self._claim_first = self._text(f"""
-{start_sql(syntax)} WHERE id = ANY (ARRAY(SELECT id {first_runs} LIMIT :most {skipping}))
+{start_sql(syntax)} WHERE id = ANY (ARRAY(SELECT id {first_runs} LIMIT {self._limit} {skipping}))
 RETURNING {CLAIMED_SQL}""")
         self._chunk = [
             f"""
 SELECT partition_key, available_at, id, lost_attempts, timeout, length(payload) FROM {due}
-WHERE {in_queue} AND {waiting} AND partition_key = :each_key AND {claimable}
-ORDER BY priority, available_at LIMIT :each_most {skipping}"""
+WHERE {in_opaque_queue} AND {waiting} AND partition_key = {opaque(":each_key", "text")} AND {claimable}
+ORDER BY priority, available_at LIMIT {opaque(":each_most", "int")} {skipping}"""
             for waiting in syntax.is_waiting
         ]
         is_sibling = f"{in_queue} AND partition_key = given.partition_key AND {claimable}"
@@ -234,11 +239,7 @@ LIMIT :most {skipping}"""
             for waiting in syntax.is_waiting
         ]
         self._claim_sole_partition = _CLAIM_SOLE_PARTITION.format(
-            other_runs=", ".join(
-                f"(SELECT 1 FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND {others} AND {claimable} "
-                "ORDER BY partition_key LIMIT 1)"
-                for others in _OTHER_PARTITIONS
-            ),
+            other_runs=_OTHER_RUNS.format(due=f"FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND {claimable}"),
             lock_keys=select_keys_sql(syntax, "wait"),
             running=RUNNING_LIMITED_SQL,
             first_runs=first_runs,
@@ -294,8 +295,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         each = [{"each_after": after, "each_before": before} for after, before in ranges]
         if self._syntax.seeks == "by row":
             values = {**where, "each": orjson.dumps(each).decode(), "most": limit}
-            # With a bare parameter as the limit, the server would plan every execution.
-            rows = self._fetch(connection, [_repeat(self._partitions[0], "(SELECT CAST(:most AS int))")], values)
+            rows = self._fetch(connection, [_repeat(self._partitions[0], self._limit)], values)
             return {row[0]: read_id(row[1]) for row in rows}
         partitions: dict[str, str] = {}
         for bounds in each:

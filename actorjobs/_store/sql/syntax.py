@@ -22,6 +22,8 @@ class SqlSyntax:
     now: str
     in_list: str
     """A template that tests whether `{column}` is in the list parameter `{name}`."""
+    in_keys: str
+    """A condition that `name` is in the list parameter `keys`."""
     in_ids: str
     """A condition that `id` is in the list parameter `ids`."""
     id_text: str
@@ -42,6 +44,12 @@ class SqlSyntax:
     """The conditions that select waiting runs, one per range of the due-runs index."""
     seconds: str = "INTERVAL '{}' SECOND"
     """A template for an interval of `{}` seconds."""
+    opaque: str = "{0}"
+    """A template that hides the parameter `{0}`, of type `{1}`, from the planner.
+
+    PostgreSQL plans every execution while the actual values look cheaper than average ones.
+    Use this only where a key or an order leads to the right index regardless of estimates.
+    """
     lookup_hint: str = ""
     """The optimizer hint that keeps a correlated subquery on runs from scanning the whole namespace."""
     as_text: str = "{}"

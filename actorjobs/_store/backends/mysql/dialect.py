@@ -57,6 +57,7 @@ STRICT = "STRICT_ALL_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_Z
 SYNTAX = SqlSyntax(
     now="UTC_TIMESTAMP(6)",
     in_list="{column} IN :{name}",
+    in_keys="name IN :keys",
     in_ids="id IN :ids",
     id_text=sql.ID_TEXT,
     version="""CAST(JSON_UNQUOTE(JSON_EXTRACT(:versions, CONCAT('$."', job, '"'))) AS SIGNED)""",

@@ -471,6 +471,8 @@ SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqsc
 SYNTAX = SqlSyntax(
     now=REAL_NOW,
     in_list="{column} = ANY(:{name})",
+    opaque="(SELECT CAST({0} AS {1}))",
+    in_keys="name = ANY(CAST((SELECT CAST(:keys AS text[])) AS text[]))",  # See `ID_ARRAY_SQL`.
     in_ids=f"id = ANY({ID_ARRAY_SQL.format(':ids')})",
     id_text=_ID_TEXT,
     version="CAST(CAST(:versions AS jsonb) ->> job AS int)",

@@ -142,6 +142,7 @@ SYNTAX = SqlSyntax(
     now=":now",
     in_list="{column} IN (SELECT value FROM json_each(:{name}))",
     # JSON cannot hold blobs, so the IDs are concatenated.
+    in_keys="name IN (SELECT value FROM json_each(:keys))",
     in_ids="""id IN (
   WITH RECURSIVE starts (start) AS (SELECT 1 UNION ALL SELECT start + 16 FROM starts WHERE start + 16 < length(:ids))
   SELECT substr(:ids, start, 16) FROM starts)""",

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from actorjobs._model.journal import Entry, Wait
+from actorjobs._model.lifecycle import Suspension
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store.dependencies.graph import MAX_DEPTH
 from actorjobs._store.dependencies.successors import CascadeReason
@@ -88,6 +90,26 @@ class Waiting(StoreFixtures):
         assert count_by_queue(await store.dependencies.sweep()) == {"suite": 1}
         assert [claim.run_id for claim in await take(store)] == [dependent]
         assert await store.dependencies.sweep() == UnblockResult()
+
+    async def test_sweep_reports_a_full_page_of_batches(self, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("actorjobs._store.lifecycle.unblocking.BATCH_SIZE", 2)
+        for count, has_more in ((1, False), (2, True)):
+            for _ in range(count):
+                await store.batches.seal(await store.batches.open(new_id(), "empty"))
+            result = await store.dependencies.sweep()
+            assert (len(result.ended), result.has_more) == (count, has_more)
+
+    async def test_sweep_reports_a_full_page_of_waits(self, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("actorjobs._store.durable.wakeups.BATCH_SIZE", 2)
+        child = await taken(store)
+        wait = Wait(Entry("wait", "wait"), (), (child.run_id,), is_new=True, is_due=False, is_cancelable=True)
+        for _ in range(3):
+            parent = await taken(store)
+            await store.journal.wait([(parent.fence, wait)])
+            await end(store, parent, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
+        await end(store, child)
+        results = [await store.dependencies.sweep() for _ in range(2)]
+        assert [(len(result.due), result.has_more) for result in results] == [(2, True), (1, False)]
 
     async def test_canceled_or_deleted_dependency_cancels_dependents(self, store: Store) -> None:
         canceled, deleted, dead = [await taken(store) for _ in range(3)]
