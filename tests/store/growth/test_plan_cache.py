@@ -16,6 +16,7 @@ from actorjobs._model.run import new_id
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.sql.pooled import PooledDatabase
 from actorjobs._support.clock import SystemClock
+from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.retention import KEEP_NOTHING
 from tests.store.conformance.support import accepted, ending, envelope, take
@@ -119,6 +120,17 @@ def use_one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
             return await run_transaction(*args, **kwargs)
 
     monkeypatch.setattr(PooledDatabase, "_run_transaction", run_alone)
+
+
+@pytest.fixture(autouse=True)
+def skip_housekeeping(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the statements of infrequent tasks from looking frequent on a slow machine."""
+    housekeeping = {"backlog", "backlog history", "expiry", "overdue retention", "retention", "unknown jobs"}
+
+    async def run(_: Maintenance, task: MaintenanceTask) -> bool | float | None:
+        return await task.run() if task.name not in housekeeping else None
+
+    monkeypatch.setattr(Maintenance, "_run", run)
 
 
 def add_history(connection: Connection) -> None:
