@@ -36,8 +36,9 @@ from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
-from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
+from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunFilter, RunState, new_id
 from actorjobs._store.dependencies.successors import CascadeReason
+from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
@@ -64,6 +65,7 @@ class Batches:
     def __init__(self, context: AdminContext, runs: Runs) -> None:
         self._audit = context.audit
         self._store = context.services.store
+        self._look_up = context.services.look_up
         self._guard = context.services.guard
         self._dispatcher = context.dispatcher
         self._resolver = context.resolver
@@ -108,7 +110,7 @@ class Batches:
             )
             rounds = await self._load_rounds(handler)
             outer_id = None if outer is None else outer._first_id
-            signature = encode([name, tenant, calls, outer_id, len(rounds)])
+            signature = encode([name, tenant, calls, outer_id, rounds.total])
 
         async def enter() -> tuple[str, bool]:
             """Return the next batch's ID, and whether the batch is resumed."""
@@ -158,24 +160,24 @@ class Batches:
                 raise
         return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
 
-    async def _load_rounds(self, handler: JobContext[Any]) -> Sequence[datetime]:
-        """Return the end times of the handler's rounds.
+    async def _load_rounds(self, handler: JobContext[Any]) -> Snoozes:
+        """Return the snoozes that have ended the handler's rounds.
 
         A round is a series of attempts that ends when the handler snoozes. The next
         attempt starts a new round, unless the handler was still filling a batch. A
         durable handler has no rounds, because each batch belongs to one step.
         """
         if handler.attempt == 1 or current_effect_scope() is not None:
-            return ()
-        attempts = await self._store.runs.attempts(handler.run_id)
-        last_ended_at = next((attempt.ended_at for attempt in reversed(attempts) if attempt.ended_at), None)
-        created_at = last_ended_at and await self._store.batches.find_interrupted_at(handler.run_id, last_ended_at)
+            return Snoozes()
+        earlier = self._store.earlier_attempts
+        snoozes = await self._look_up(earlier.count_snoozes, handler.run_id)
+        if not snoozes.total or snoozes.last_attempt_ended_at is None:
+            return snoozes
+        created_at = await self._store.batches.find_interrupted_at(handler.run_id, snoozes.last_attempt_ended_at)
+        if created_at is None:
+            return snoozes
         # The attempt that created the interrupted batch did not complete its round.
-        if created_at:
-            attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
-        # A snooze with an error is a postponement by the worker, which ends no round.
-        snoozes = (attempt for attempt in attempts if attempt.outcome is Outcome.SNOOZED and attempt.error is None)
-        return [attempt.ended_at for attempt in snoozes if attempt.ended_at]
+        return await earlier.count_snoozes_before(handler.run_id, created_at)
 
     def _skip_to(self, batch: Batch) -> MatchPrior:
         """Return a function that finds the runs that earlier attempts added to a batch."""
@@ -184,7 +186,7 @@ class Batches:
         async def match(envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
             handler = current_context()
             if not prior:
-                since = max(await self._load_rounds(handler), default=None)
+                since = (await self._load_rounds(handler)).last_at
                 prior.append(_PriorDispatches(self._store, batch, parent=handler.run_id, since=since))
             return await prior[0].match(envelopes)
 
@@ -555,18 +557,9 @@ class _PriorDispatches:
             self._unmatched += page
             self._cursor = page.cursor
             if page.cursor is None:
-                self._parent = self._parent and await self._find_replayed_run(self._parent)
+                self._parent = self._parent and await self._store.batches.find_failed_original(self._parent)
                 self._is_fully_loaded = self._parent is None
         return index < len(self._unmatched)
-
-    async def _find_replayed_run(self, run_id: str) -> str | None:
-        """Return the ID of the failed run that this run replays, if any.
-
-        A replay does not repeat the dispatches of the original run.
-        """
-        ids = [run.replay_of for run in await self._store.runs.get_existing([run_id]) if run.replay_of]
-        originals = await self._store.runs.get_existing(ids) if ids else ()
-        return next((run.id for run in originals if run.state in REOPENABLE), None)
 
 
 def _identify_callback(store: Store, envelope: Envelope) -> tuple[str, str]:

@@ -209,13 +209,14 @@ class GroupedLookup:
     Canceling a caller does not cancel the query, which would discard its connection.
     """
 
-    def __init__(self) -> None:
-        self._groups: dict[object, GroupCommit[Any, Any]] = {}
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._groups: dict[object, Callable[[Any], Awaitable[Any]]] = {}
 
     def __call__(self, read: Commit[I, O], item: I) -> Awaitable[O]:
         if read not in self._groups:
-            self._groups[read] = GroupCommit("lookups", read)
-        return self._groups[read].put(item)
+            self._groups[read] = group_calls(self._store, "lookups", read)
+        return self._groups[read](item)
 
 
 class GroupCommitWriter:

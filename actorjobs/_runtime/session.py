@@ -166,7 +166,7 @@ def create_services(
         clock=options.clock,
         random=options.random,
         store=store,
-        look_up=GroupedLookup(),
+        look_up=GroupedLookup(store),
         notifier=notifier,
         events=Events(clock=options.clock, notifier=notifier),
         tracer=open_tracing(options.tracer_provider, destination=destination, get_definition=options.registry.jobs.get),

@@ -223,3 +223,11 @@ class UnblockResult:
     batches: Sequence[str] = ()
     has_more: bool = False
     deferred: Sequence[str] = field(default=(), compare=False)
+
+
+class Snoozes(NamedTuple):
+    """The number of times that a handler has snoozed, and the time of its last snooze."""
+
+    total: int = 0
+    last_at: datetime | None = None
+    last_attempt_ended_at: datetime | None = None

@@ -522,6 +522,7 @@ async def test_late_commit_is_found_by_next_full_scan(
 async def test_claim_from_the_cursor_asks_for_a_full_scan(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan_cursor, "CHEAP_SECONDS", 0.0)
     monkeypatch.setattr(scan_cursor, "SERVER_SHARE", 1e-9)
+    monkeypatch.setattr(scan_cursor, "MAX_SERVER_INTERVAL", 3600.0)
     request = ClaimRequest(queue=QUEUE, jobs={JOB: 1}, limit=1, include_next_due=False)
     [full] = await store.attempts.claim_due([request], "worker")
     [from_cursor] = await store.attempts.claim_due([request], "worker")
@@ -533,6 +534,7 @@ async def test_claim_from_the_cursor_asks_for_a_full_scan(store: Store, monkeypa
 async def test_claim_from_a_paused_queue_keeps_the_cursor(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan_cursor, "CHEAP_SECONDS", 0.0)
     monkeypatch.setattr(scan_cursor, "SERVER_SHARE", 1e-9)
+    monkeypatch.setattr(scan_cursor, "MAX_SERVER_INTERVAL", 3600.0)
     monkeypatch.setattr(scan_cursor, "SLACK", timedelta())
     assert await take(store) == []
     [urgent] = await accepted(store, envelope(priority=9))

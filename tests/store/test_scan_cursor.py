@@ -68,6 +68,14 @@ def test_slow_full_scans_use_at_most_a_tenth_of_the_time() -> None:
     assert scan(cursor, time, seconds=0.001, due=[])
 
 
+def test_one_stalled_scan_does_not_hide_late_commits_for_long() -> None:
+    time = FakeMonotonic()
+    cursor = ScanCursor(monotonic=time)
+    cursor.end(cursor.begin(), [], NOON, server_seconds=1.0)
+    time.now += 10
+    assert cursor.begin().is_complete
+
+
 def test_exhaustive_scan_advances_cursor_to_its_start_time() -> None:
     time = FakeMonotonic()
     cursor = ScanCursor(priority_levels=2, monotonic=time)

@@ -30,7 +30,7 @@ def core_on(store: Store, clock: Clock | None = None) -> Services:
         clock=clock,
         random=random,
         store=store,
-        look_up=GroupedLookup(),
+        look_up=GroupedLookup(store),
         notifier=notifier,
         events=Events(clock=clock, notifier=notifier),
         tracer=open_carrier(),

@@ -183,3 +183,21 @@ async def test_retry_time_omits_snoozes_and_restarts_after_a_manual_retry(
         await runtime.runs.retry(handle.id)
         await clock.settle()
     assert measured == pytest.approx([0, 0, 10, 10, 20, 0], abs=0.1)
+
+
+@pytest.mark.slow
+async def test_adding_to_a_batch_does_not_read_the_history(
+    sqlite_url: str, clock: aj.VirtualClock, reads: Reads
+) -> None:
+    @aj.job("lookups", retry=RETRY)
+    async def job(ctx: aj.JobContext) -> None:
+        await ctx.batch.dispatch(job.options(delay=DAY))
+        raise ConnectionError
+
+    async with aj.Runtime(store=sqlite_url, jobs=[job], clock=clock) as runtime:
+        async with runtime.batch("growing") as batch:
+            await batch.dispatch(job)
+        await clock.advance(5.5 * BACKOFF)
+        reads.reset()
+        await clock.advance(BACKOFF)
+    assert sum(count for sql, count in reads.rows.items() if "FROM actorjobs_attempts" in sql) == 1

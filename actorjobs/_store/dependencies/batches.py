@@ -42,7 +42,7 @@ from sqlalchemy import (
 
 from actorjobs._codec import encode
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
-from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     NIL_ID,
@@ -301,6 +301,16 @@ class BatchStore(Repository):
                 elif row["replay_of"] is not None:
                     current_ids[run_id] = row["replay_of"]
         return [found.get(run_id) for run_id in run_ids]
+
+    @reads
+    def find_failed_original(self, connection: Connection, run_id: str) -> str | None:
+        """Return the ID of the failed run that this run replays, and whose dispatches it must not repeat."""
+        replay = runs.alias("replay")
+        query = select(runs.c.id, runs.c.state).join(replay, replay.c.replay_of == runs.c.id)
+        row = connection.execute(
+            query.where(replay.c.id == run_id, runs.c.namespace == self._context.namespace)
+        ).first()
+        return row.id if row is not None and row.state in REOPENABLE else None
 
     @reads
     def list_adopted_runs(self, connection: Connection, batch_id: str) -> Sequence[str]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from sqlalchemy import Connection, Executable, case, func, select
 
 from actorjobs._model.claims import Claim, PreviousAttempt
 from actorjobs._model.run import HistoryEntry, Outcome, RunState, parse_trace_id
 from actorjobs._store.context import Repository, reads
+from actorjobs._store.records import Snoozes
 from actorjobs._store.schema.columns import among, epoch_micros
 from actorjobs._store.schema.tables import attempts, events, runs
 from actorjobs._store.search.history import fetch_manual_retries
@@ -24,6 +25,9 @@ _PREVIOUS = (
 _HAS_STARTED = (attempts.c.outcome != Outcome.INTERRUPTED.value) | attempts.c.error.is_not(None)
 _LAST_OUTCOME = select(attempts.c.outcome).where(_OF_RUN, _HAS_STARTED).order_by(attempts.c.number.desc()).limit(1)
 _RESTARTED = select(runs.c.id).where(among(runs.c.id), _LAST_OUTCOME.scalar_subquery() == Outcome.INTERRUPTED.value)
+# A snooze with an error is a postponement by the worker.
+_SNOOZED_AT = case(((attempts.c.outcome == Outcome.SNOOZED.value) & attempts.c.error.is_(None), attempts.c.ended_at))
+_SNOOZES = select(func.count(_SNOOZED_AT), func.max(_SNOOZED_AT), func.max(attempts.c.ended_at))
 
 
 def _build_retry_times() -> Executable:
@@ -100,3 +104,18 @@ class EarlierAttempts(Repository):
         """Return the `reopened` entries of each run in time order."""
         retries = fetch_manual_retries(connection, run_ids)
         return [retries[run_id] for run_id in run_ids]
+
+    @reads
+    def count_snoozes(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Snoozes]:
+        """Summarize the snoozes of each run's handler."""
+        query = _SNOOZES.add_columns(attempts.c.run_id).where(among(attempts.c.run_id, run_ids))
+        rows = connection.execute(query.group_by(attempts.c.run_id))
+        found = {run_id: Snoozes(total, last_at, ended_at) for total, last_at, ended_at, run_id in rows}
+        return [found.get(run_id, Snoozes()) for run_id in run_ids]
+
+    @reads
+    def count_snoozes_before(self, connection: Connection, run_id: str, at: datetime) -> Snoozes:
+        """Summarize a run's snoozes before the attempt that was running at a time."""
+        of_run = attempts.c.run_id == run_id
+        number = connection.scalar(select(func.max(attempts.c.number)).where(of_run, attempts.c.started_at <= at))
+        return Snoozes(*connection.execute(_SNOOZES.where(of_run, attempts.c.number < (number or 0))).one())

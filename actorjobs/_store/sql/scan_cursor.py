@@ -29,6 +29,8 @@ Unlike `SLOW_SECONDS`, it needs no allowance for the network or a busy event loo
 """
 SERVER_SHARE = 0.02
 """The value of `FULL_SCAN_SHARE` for scans that the server has measured."""
+MAX_SERVER_INTERVAL = 10.0
+"""The interval between full scans above which `FULL_SCAN_SHARE` applies instead."""
 SLACK = timedelta(seconds=0.25)
 """The margin by which a scan starts before the cursor, to catch late commits."""
 
@@ -109,7 +111,8 @@ class ScanCursor:
             interval = elapsed / self._full_scan_share
         else:
             self._is_slow = server_seconds > SLOW_SECONDS
-            interval = server_seconds / SERVER_SHARE
+            interval = min(server_seconds / SERVER_SHARE, MAX_SERVER_INTERVAL)
+            interval = max(interval, server_seconds / self._full_scan_share)
         if self._is_slow:
             interval = max(FULL_SCAN_INTERVAL, interval)
         elif server_seconds is None or server_seconds <= CHEAP_SECONDS:

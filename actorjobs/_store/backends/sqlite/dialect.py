@@ -141,8 +141,8 @@ SELECT id, reason FROM actorjobs_runs WHERE {TO_CANCEL_SQL} AND state = 'running
 SYNTAX = SqlSyntax(
     now=":now",
     in_list="{column} IN (SELECT value FROM json_each(:{name}))",
-    # JSON cannot hold blobs, so the IDs are concatenated.
     in_keys="name IN (SELECT value FROM json_each(:keys))",
+    # JSON cannot hold blobs, so the IDs are concatenated.
     in_ids="""id IN (
   WITH RECURSIVE starts (start) AS (SELECT 1 UNION ALL SELECT start + 16 FROM starts WHERE start + 16 < length(:ids))
   SELECT substr(:ids, start, 16) FROM starts)""",
