@@ -463,7 +463,7 @@ def max_id(column: ColumnElement[str]) -> ColumnElement[str]:
     return _MaxId(column)
 
 
-class _Template(FunctionElement[str]):
+class _Template(FunctionElement[Any]):
     """A function of one argument, whose SQL comes from the schema adapter."""
 
     inherit_cache = True
