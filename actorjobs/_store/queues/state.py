@@ -63,6 +63,11 @@ class QueueStore(Repository):
         The expiry task does not see every poll, so the search must not move past these runs.
         """
 
+    @property
+    def has_slow_scans(self) -> bool:
+        """Whether the last full poll was slow, as it is behind a long transaction."""
+        return self._cursor.is_slow
+
     async def declare(self, names: Sequence[str]) -> None:
         """Create the rows of these queues if they are missing."""
         rows = [{"namespace": self._context.namespace, "name": name} for name in sorted(names)]

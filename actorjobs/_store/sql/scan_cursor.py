@@ -62,7 +62,7 @@ class ScanCursor:
         self._monotonic = monotonic
         self._full_scan_start = [EPOCH] * priority_levels
         self._positions = [EPOCH + SLACK] * priority_levels
-        self._is_slow = False
+        self.is_slow = False
         self._next_full_scan = 0.0
 
     def begin(self, *, allow_full_scan: bool = True, group_size: int = 1) -> Search:
@@ -73,7 +73,7 @@ class ScanCursor:
         scans that are sent together, and that therefore share the elapsed time.
         """
         now = self._monotonic()
-        is_complete = now >= self._next_full_scan and (allow_full_scan or not self._is_slow)
+        is_complete = now >= self._next_full_scan and (allow_full_scan or not self.is_slow)
         since = self._full_scan_start if is_complete else [position - SLACK for position in self._positions]
         return Search(since, is_complete, started_at=now, group_size=group_size)
 
@@ -107,13 +107,13 @@ class ScanCursor:
 
     def _schedule_full_scan(self, search: Search, elapsed: float, server_seconds: float | None) -> None:
         if server_seconds is None:
-            self._is_slow = elapsed / search.group_size > SLOW_SECONDS
+            self.is_slow = elapsed / search.group_size > SLOW_SECONDS
             interval = elapsed / self._full_scan_share
         else:
-            self._is_slow = server_seconds > SLOW_SECONDS
+            self.is_slow = server_seconds > SLOW_SECONDS
             interval = min(server_seconds / SERVER_SHARE, MAX_SERVER_INTERVAL)
             interval = max(interval, server_seconds / self._full_scan_share)
-        if self._is_slow:
+        if self.is_slow:
             interval = max(FULL_SCAN_INTERVAL, interval)
         elif server_seconds is None or server_seconds <= CHEAP_SECONDS:
             interval = 0.0
@@ -125,6 +125,6 @@ class ScanCursor:
         The result is `None` if it has skipped nothing, or if full scans are too slow to
         repeat without a poll's evidence of a due run.
         """
-        if search.is_complete or self._is_slow:
+        if search.is_complete or self.is_slow:
             return None
         return max(self._next_full_scan - self._monotonic(), 0.0)

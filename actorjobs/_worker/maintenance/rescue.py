@@ -6,6 +6,7 @@ Every change is a conditional write, so several workers can rescue concurrently.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -31,6 +32,8 @@ from actorjobs.telemetry._tracing.tracer import AttemptSpan
 
 RESCUE_LIMIT = 500
 ORPHANED_AFTER_SECONDS = 10.0
+SLOW_SEARCH_INTERVAL = 20.0
+"""The seconds between searches for orphaned claims while scans are slow."""
 
 
 def rescue_task(
@@ -179,6 +182,7 @@ class Reconciler:
         self._clock = services.clock
         self._lease = lease
         self._orphans: dict[tuple[str, int], float] = {}
+        self._searched_at = -math.inf
 
     async def reconcile(self, get_running: Callable[[], Mapping[str, int]], cancel_lost: Callable[[str], None]) -> None:
         """Release orphaned claims, and cancel attempts that have lost their claim.
@@ -191,7 +195,7 @@ class Reconciler:
         before = get_running()
         if owner is None:
             return
-        rows = await self._store.attempts.list_owned(owner)
+        rows = await self._search(owner)
         # The absence of a row proves nothing, because a lagging standby may not have the claim yet.
         missing = {run_id: attempt for run_id, attempt in before.items() & get_running().items() if run_id not in rows}
         owned = await self._store.attempts.find_owned(owner, missing) if missing else set[str]()
@@ -206,3 +210,12 @@ class Reconciler:
             claims = await self._store.attempts.running(owner)
             released = [release_claim(claim) for claim in claims if (claim.run_id, claim.attempt) in overdue]
             await self._store.attempts.settle(released, skip_locked=True)
+
+    async def _search(self, owner: str) -> Mapping[str, int]:
+        """List this worker's claims, or nothing if the search can wait. Omitted runs are then checked by ID."""
+        now = self._clock.monotonic()
+        is_recent = now - self._searched_at < SLOW_SEARCH_INTERVAL
+        if is_recent and self._store.queues.has_slow_scans and not self._orphans:
+            return {}
+        self._searched_at = now
+        return await self._store.attempts.list_owned(owner)

@@ -20,7 +20,13 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._store.schema.tables import runs, workers
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
-from actorjobs._worker.maintenance.rescue import ORPHANED_AFTER_SECONDS, Reconciler, rescue, rescue_task
+from actorjobs._worker.maintenance.rescue import (
+    ORPHANED_AFTER_SECONDS,
+    SLOW_SEARCH_INTERVAL,
+    Reconciler,
+    rescue,
+    rescue_task,
+)
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease
@@ -168,6 +174,23 @@ async def release_orphans(settler: Settler, lease: Lease, clock: aj.VirtualClock
     await reconciler.reconcile(dict, pytest.fail)
     await clock.advance(ORPHANED_AFTER_SECONDS)
     await reconciler.reconcile(dict, pytest.fail)
+
+
+async def test_slow_scans_delay_only_the_search_for_orphans(
+    settler: Settler, lease: Lease, store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(store.queues), "has_slow_scans", True)
+    monkeypatch.setattr(Lease, "owner", lease.owner)  # The test outlasts the lease.
+    reconciler = Reconciler(settler.services, lease)
+    await reconciler.reconcile(dict, pytest.fail)
+    orphan, own, lost = [(await taken(store, str(owner))).run_id for owner in (lease.owner, lease.owner, "other")]
+    canceled: list[str] = []
+    await reconciler.reconcile(lambda: {own: 1, lost: 1}, canceled.append)
+    assert canceled == [lost]
+    for seconds, state in ((SLOW_SEARCH_INTERVAL, "running"), (ORPHANED_AFTER_SECONDS, "queued")):
+        await clock.advance(seconds)
+        await reconciler.reconcile(lambda: {own: 1}, pytest.fail)
+        assert (await store.runs.get(orphan)).state == state
 
 
 async def test_draining_worker_keeps_its_orphaned_claims(
