@@ -180,7 +180,6 @@ async def test_slow_scans_delay_only_the_search_for_orphans(
     settler: Settler, lease: Lease, store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(type(store.queues), "has_slow_scans", True)
-    monkeypatch.setattr(Lease, "owner", lease.owner)  # The test outlasts the lease.
     reconciler = Reconciler(settler.services, lease)
     await reconciler.reconcile(dict, pytest.fail)
     orphan, own, lost = [(await taken(store, str(owner))).run_id for owner in (lease.owner, lease.owner, "other")]
