@@ -47,6 +47,7 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
+from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
@@ -375,7 +376,8 @@ class Runs:
             PolicyDenied: The policy denies the `cancel` action on the run or on one of
                 its children. Nothing is canceled.
         """
-        reason = check_string(reason, "reason")
+        if not isinstance(reason, CascadeReason):  # The store needs its type.
+            reason = check_string(reason, "reason")
         before = await self._store.runs.get(run_id)
         await self._guard.require_on("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()

@@ -114,9 +114,8 @@ print(json.dumps(options))
     assert options["shop.tasks.report"] == ["celery", 1, 60, 4]
     assert "limit=30, per=60" in options["limit"]
     assert options.keys() - options["isolated"] == {"shop.tasks.report_error", "limit", "isolated"}
-    assert (
-        'aj.Schedule(\n            "leap-day",\n            job=label.envelope(' in source
-    )  # The entry uses an alias.
+    # The entry uses an alias.
+    assert 'aj.Schedule(\n            "leap-day",\n            job=label.envelope(' in source
     for line in ('cron="*/20 7 * * mon-fri"', 'tz="Europe/Berlin"', "every=30", 'queue="reports", expires_in=3600'):
         assert line in source
 
