@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, MappingView
 from dataclasses import fields, is_dataclass
-from typing import Any
+from typing import Any, cast
 
 from pydantic import BaseModel
 
@@ -22,7 +22,7 @@ def with_lists(schema: Any) -> Any:
     """Copy a core schema, replacing each lazy iterable with a list."""
     kind: Any = schema.__class__
     if kind in (list, tuple):
-        return kind(map(with_lists, schema))
+        return schema.__class__(map(with_lists, schema))
     if kind is not dict:
         return schema
     is_node = isinstance(schema.get("type"), str)  # Otherwise, the keys are field names.
@@ -49,7 +49,7 @@ def read_iterators(value: Any) -> Any:
         return list(map(read_iterators, value))
     if kind is dict:
         return {key: read_iterators(item) for key, item in value.items()}
-    return kind(map(read_iterators, value)) if kind in (list, tuple) else value
+    return value.__class__(map(read_iterators, value)) if kind in (list, tuple) else value
 
 
 def materialize(value: Any) -> Any:
@@ -67,12 +67,15 @@ def materialize(value: Any) -> Any:
             raise ConsumedIterator
         return [materialize(item) for item in value]
     if issubclass(kind, BaseModel) or is_dataclass(kind):
-        for name in list(vars(value)) if issubclass(kind, BaseModel) else [field.name for field in fields(value)]:
+        names: list[str] = [field.name for field in fields(value)] if is_dataclass(kind) else [*value.__dict__]
+        for name in names:
             if hasattr(value, name):
                 object.__setattr__(value, name, materialize(getattr(value, name)))
     elif issubclass(kind, dict | list | deque):
-        for key, item in list(value.items() if issubclass(kind, dict) else enumerate(value)):
-            value[key] = materialize(item)
+        keys: Any = [*value] if issubclass(kind, dict) else range(len(value))
+        for key in keys:
+            value[key] = materialize(value[key])
     elif issubclass(kind, tuple):
-        return tuple.__new__(kind, map(materialize, value))  # A named tuple's constructor takes no iterable.
+        # A named tuple's constructor takes no iterable.
+        return cast("Any", tuple).__new__(kind, map(materialize, value))
     return value

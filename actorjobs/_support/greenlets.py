@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, closing, contextmanager
 from contextvars import copy_context
-from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -88,8 +87,8 @@ def enter_on_background_loop(manager: AbstractAsyncContextManager[object]) -> Ge
         exited = start_native_loop(hold_open)
     else:
         exited = Future[None]()
-        run = partial(copy_context().run, resolve_future, exited, lambda: asyncio.run(hold_open()))
-        threading.Thread(target=run, name="actorjobs-client", daemon=True).start()
+        arguments = (resolve_future, exited, lambda: asyncio.run(hold_open()))
+        threading.Thread(target=copy_context().run, args=arguments, name="actorjobs-client", daemon=True).start()
     # Wake the caller if entering fails.
     exited.add_done_callback(lambda _: None if entered.done() else entered.set_result(None))
     try:

@@ -186,7 +186,7 @@ def _serialize(job: Any, payload: Any) -> list[Any]:
     with suppress(InvalidOption, PayloadInvalid):
         schema = (getattr(job, "_signature", None) or get_definition(job)).payload
         if isinstance(schema, ParametersPayload):
-            if isinstance(payload, dict):
+            if issubclass(payload.__class__, dict):
                 forms.append(schema.partial.defaults(schema.fields) | forms[0])
             forms.append(decode(schema.bind_many([payload])[0]))
         elif not isinstance(payload, BaseModel):

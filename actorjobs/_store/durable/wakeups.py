@@ -108,7 +108,7 @@ def _wake_parents(context: StoreContext, connection: Connection, rows: Collectio
 def find_ready_waits(connection: Connection, run_ids: Collection[str]) -> Sequence[tuple[str, str, bool]]:
     """Return the run ID and wait name of each arrival, and whether it is a message."""
     rows = connection.execute(_READY, {"ids": list(run_ids)})
-    return [(run_id, name, state != SIGNALED) for run_id, name, state in rows]
+    return [(row.run_id, row.name, row.state != SIGNALED) for row in rows]
 
 
 def signal_waits(

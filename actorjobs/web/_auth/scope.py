@@ -66,8 +66,12 @@ class Scope:
                 is_collection and all(_is_exact_name(name) for name in dimensions[dimension])
             ):
                 raise InvalidOption(f'{dimension} must be a list of exact names without wildcards, such as ["a", "b"].')
-        restricted = {dimension: names for dimension, names in dimensions.items() if names is not None}
-        return cls(**{dimension: tuple(sorted(map(normalize_name, names))) for dimension, names in restricted.items()})
+        restricted: dict[str, list[str]] = {
+            dimension: [normalize_name(name) for name in names]
+            for dimension, names in dimensions.items()
+            if names is not None
+        }
+        return cls(**{dimension: tuple(sorted(names)) for dimension, names in restricted.items()})
 
     @property
     def _restrictions(self) -> dict[str, tuple[str, ...]]:
