@@ -67,7 +67,7 @@ async def test_a_shield_ends_with_the_grace_period(
         if in_worker:
             await runtime.runs.wait((await job.dispatch(endless=True)).id, timeout=60)
         else:
-            with pytest.raises(aj.ActorJobsError, match="canceled after its"):
+            with pytest.raises(aj.ActorJobsError, match="its handler kept running"):
                 await runtime.perform_envelope(job.envelope(endless=True))
         await until(lambda: "cleaned up" in seen)
     assert seen == ["started", "cleaned up"]

@@ -74,7 +74,7 @@ async def slow_services() -> AsyncGenerator[None]:
 @asynccontextmanager
 async def large_mapping() -> AsyncGenerator[mmap.mmap]:
     """Reserve address space without using much memory."""
-    with mmap.mmap(-1, 512 * 1024 * 1024) as space:
+    with mmap.mmap(-1, 512 * 1024 * 1024, access=mmap.ACCESS_COPY) as space:
         yield space
 
 
