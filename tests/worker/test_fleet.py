@@ -214,9 +214,9 @@ async def test_only_leaders_poll_while_idle(postgres_url: str, monkeypatch: pyte
     polls = Counter[bool]()
     poll = QueueStore.poll
 
-    async def counted_poll(queues: QueueStore, owner: str, names: Sequence[str] | None) -> Any:
+    async def counted_poll(queues: QueueStore, owner: str, names: Sequence[str] | None, claimed: Sequence[str]) -> Any:
         polls[names is None] += 1
-        return await poll(queues, owner, names)
+        return await poll(queues, owner, names, claimed)
 
     async def is_quiet() -> bool:
         polls.clear()

@@ -49,8 +49,11 @@ from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._support.sequences import batched
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, NewerKeyHolder, StoreUnavailable
 
-MAX_INSERT_ATTEMPTS = 10
-"""The maximum number of insert attempts if the conflicting run keeps disappearing."""
+MAX_INSERT_ATTEMPTS = 50
+"""The maximum number of insert attempts if the conflicting run keeps disappearing.
+
+On a busy key, a dispatch can lose ten races in a row.
+"""
 Successors: TypeAlias = list[tuple[str, str]]
 """Pairs of a finished run's ID and the ID of the new run that does its work."""
 Outcomes: TypeAlias = dict[int, Accepted | Exception]
