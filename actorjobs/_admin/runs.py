@@ -759,7 +759,8 @@ class Runs:
         """Raise `InvalidOption` if `due` would postpone a waiting run beyond its deadline."""
         job = self._registry.jobs.get(run.job)
         if job and job.deadline is not None and run.state in WAITING and due and due > self._clock.now():
-            start = find_deadline_start(await self._store.runs.history(run.id), run.inserted_at, job.deadline)
+            [retries] = await self._store.earlier_attempts.list_manual_retries([run.id])
+            start = find_deadline_start(retries, run.inserted_at, job.deadline)
             check_start(job, (due - start).total_seconds())
 
     async def reschedule_many(self, *, run_at: datetime | None = None, **options: Unpack[BulkOptions]) -> BulkResult:

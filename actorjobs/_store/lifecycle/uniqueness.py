@@ -103,12 +103,17 @@ def _get_deadline(context: StoreContext, row: Row) -> float | None:
 
 def _find_overdue(context: StoreContext, connection: Connection, rows: Sequence[Row], now: datetime) -> set[str]:
     overdue = {row["id"] for row in rows if is_past_expiry(row, now)}
-    retries = fetch_manual_retries(connection, [row["id"] for row in rows if _get_deadline(context, row)])
+    older_than_deadline: list[tuple[Row, float]] = []
     for row in rows:
-        if deadline := _get_deadline(context, row):
-            start = find_deadline_start(retries[row["id"]], row["inserted_at"], deadline)
-            if (now - start).total_seconds() >= deadline:
-                overdue.add(row["id"])
+        deadline = _get_deadline(context, row)
+        if deadline and (now - row["inserted_at"]).total_seconds() >= deadline:
+            older_than_deadline.append((row, deadline))
+    # A manual retry may have restarted the deadline.
+    retries = fetch_manual_retries(connection, [row["id"] for row, _ in older_than_deadline])
+    for row, deadline in older_than_deadline:
+        start = find_deadline_start(retries[row["id"]], row["inserted_at"], deadline)
+        if (now - start).total_seconds() >= deadline:
+            overdue.add(row["id"])
     return overdue
 
 
