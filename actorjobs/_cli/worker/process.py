@@ -236,7 +236,7 @@ class _WorkerProcess:
         self._runtime = runtime
         self._options = options
         self._telemetry = telemetry
-        self._signals = 0
+        self._is_signaled = False
         self._is_forced = False
         self._is_started = False
         self._is_draining = False
@@ -308,9 +308,9 @@ class _WorkerProcess:
             self._stop.set()
 
     def _on_signal(self, *, has_parent: bool) -> None:
-        self._signals += 1
         self._stop.set()
-        if self._signals == 1:
+        if not self._is_signaled:
+            self._is_signaled = True
             logger.info("Shutting down: grace period is %g s; signal again to exit immediately", self._grace)
         elif not has_parent:  # The same signal may come from both the parent and a process manager.
             self._force_stop()

@@ -78,8 +78,9 @@ class _Slot:
 
     index: int
     pid: int | None = None
-    signals: int = 0
-    """The number of stop signals sent to the process."""
+    is_stopping: bool = False
+    is_forced: bool = False
+    """Whether the process has been told to skip its grace period."""
     status: int = 0
     should_run: bool = True
     started_at: float = 0.0
@@ -96,13 +97,13 @@ class _Slot:
     @property
     def is_stable(self) -> bool:
         """Whether the process has had time to start and is not being stopped."""
-        return self.pid is not None and not self.signals and time.monotonic() - self.started_at > STARTUP_SECONDS
+        return self.pid is not None and not self.is_stopping and time.monotonic() - self.started_at > STARTUP_SECONDS
 
     def stop(self) -> None:
         """Send SIGTERM, unless the process has already received it."""
-        if self.pid is not None and not self.signals:
+        if self.pid is not None and not self.is_stopping:
             os.kill(self.pid, signal.SIGTERM)
-            self.signals = 1
+            self.is_stopping = True
 
 
 class _Supervisor:
@@ -150,27 +151,27 @@ class _Supervisor:
             if slot.should_run and not self._stop_requests and time.monotonic() >= slot.restart_at:
                 self._parent.pipes[slot.index].ping()  # The process answers this as soon as it has started.
                 slot.pid = self._start(slot.index)
-                slot.signals = 0
+                slot.is_stopping = False
                 slot.has_answered = False
                 slot.started_at = time.monotonic()
             return
-        if self._stop_requests and not slot.signals:
+        if self._stop_requests and not slot.is_stopping:
             self._notifier.stopping("Stopping worker processes")
             slot.stop()
-        if self._stop_requests > slot.signals:
+        if self._stop_requests > 1 and not slot.is_forced:
             self._parent.pipes[slot.index].force_stop()
-            slot.signals = self._stop_requests
+            slot.is_forced = True
         pid, status = os.waitpid(slot.pid, os.WNOHANG)
         if pid:
             self._on_exit(slot, exit_status(os.waitstatus_to_exitcode(status)))
 
     def _on_exit(self, slot: _Slot, status: int) -> None:
-        if slot.signals and status == _KILLED_BY_SIGTERM:
+        if slot.is_stopping and status == _KILLED_BY_SIGTERM:
             status = 0  # The signal arrived before the handlers were installed, so no run had started.
         slot.pid = None
         slot.status = status
-        slot.should_run = status != 0 or slot.signals > 0 or not self._options.burst
-        if self._stop_requests or not slot.should_run or slot.signals:
+        slot.should_run = status != 0 or slot.is_stopping or not self._options.burst
+        if self._stop_requests or not slot.should_run or slot.is_stopping:
             return
         if time.monotonic() - slot.started_at > HEALTHY_AFTER_SECONDS:
             slot.backoff = INITIAL_BACKOFF
