@@ -9,7 +9,8 @@ from actorjobs._admin.audit import OMITTED, AuditWriter
 from actorjobs._admin.filters import check_string
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule, check_setting, override_rule
-from actorjobs._jobs.partitions import DYNAMIC, limit_key, limit_name
+from actorjobs._jobs.partition_key import is_digest, limit_key, limit_name, limit_value
+from actorjobs._jobs.partitions import DYNAMIC
 from actorjobs._store.reports import LimitUsage
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.text import did_you_mean
@@ -112,9 +113,9 @@ class Limits:
     async def _authorize(self, key: str) -> str:
         """Apply the policy to a key, and return the key under which its limit is stored."""
         key = check_setting(key)
-        name, has_value, value = key.partition("=")
-        if has_value and not value.startswith("#"):
-            key = limit_key(name, value)
+        value = limit_value(key)
+        if value is not None and not is_digest(value):
+            key = limit_key(limit_name(key), value)
         await self._services.guard.limit(key)
         return key
 
@@ -180,7 +181,7 @@ class Limits:
             InvalidOption: No run could have this key.
         """
         reason = check_string(reason, "reason")
-        _, has_value, value = check_setting(key).partition("=")
+        value = limit_value(check_setting(key)) or ""
         key = await self._authorize(key)
         name = limit_name(key)
         limit_names = {*DYNAMIC, *(limit_name(entry.key) for entry in await self._store.limits.usage(limit=10_000))}
@@ -190,7 +191,7 @@ class Limits:
         await self._store.limits.set(key, change, reason, resume=action in ("resume", "clear"))
         # The value of a declared key comes from a payload, so keep it out of the audit
         # log.
-        audited_key = f"{name}={OMITTED}" if has_value and name not in DYNAMIC else key
+        audited_key = f"{name}={OMITTED}" if value and name not in DYNAMIC else key
         await self._audit.record_done(
             action, f"limit {audited_key}{suffix}", reason=reason, tenant=value if name == "tenant" else None
         )

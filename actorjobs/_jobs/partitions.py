@@ -1,25 +1,20 @@
-"""Partition keys, which group waiting runs by the limits that apply to them.
+"""Decide which limits apply to a run, and therefore which partition it waits in.
 
-The due runs of a queue that have the same priority, fairness key, and limit keys form a
-FIFO partition. The partition key encodes all three. For example,
-`5=acme|crm-api|customer_id=42` has these parts (`|` stands for `SEPARATOR`):
+`Partitions` answers two questions. `compute_key` returns the partition of a run, and
+`rule` returns the limits of one of that partition's limit keys. A partition key holds
+no numbers from a limit, so a limit can be raised or lowered without moving any run.
 
-- `5` encodes priority 4. It is stored as `9 - priority`, so higher priorities sort
-  first.
-- `acme` is the fairness key.
-- `crm-api` and `customer_id=42` are the limit keys.
-
-The partition key is empty if the run is not yet due or no limits apply to its queue.
+A stored key becomes stale when a deploy or an operator adds or removes a limit. Every
+claim therefore checks its runs with `is_current`, and reassigns the stale runs instead
+of starting them. The `partition_key` module defines the format.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
-from functools import lru_cache
-from hashlib import sha256
 from typing import Any, Final, NamedTuple, cast
 
 import orjson
@@ -27,7 +22,6 @@ import orjson
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import (
-    MAX_VALUE_LENGTH,
     By,
     Limit,
     Ordered,
@@ -38,6 +32,15 @@ from actorjobs._jobs.options.limits import (
     rule_from_json,
 )
 from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.partition_key import (
+    UNKNOWN,
+    PartitionKey,
+    digest_value,
+    format_value,
+    limit_key,
+    limit_name,
+    limit_value,
+)
 from actorjobs._jobs.versions.payloads import decode_known
 from actorjobs._model.run import Envelope
 from actorjobs._support.validation import normalize_name
@@ -45,87 +48,25 @@ from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.limits")
 
-SEPARATOR: Final = "\x1f"
-MAX_PARTITION_KEY_LENGTH: Final = 500
-"""The width of the `partition_key` column, in characters."""
 MAX_CACHE_SIZE: Final = 100_000
 NO_RULE: Final = Rule()
-CHUNK: Final = "*"
-"""The prefix of the part that is the same for all runs that may share a call.
-
-The part is not a limit key. It consists of digests, so it exposes no payload field.
-"""
-ORDERED: Final = "\x02"
-"""The part of a partition key that follows the key of an `Ordered` limit."""
-HOLDS: Final = f"{ORDERED}!"
-"""The form of the `ORDERED` part for `on_dead_letter="hold"`."""
-PARKED: Final = "~"
-"""The prefix that moves the partition of a blocked, ordered run past all priorities."""
-UNKNOWN: Final = "?"
-"""The fallback value when a `by=` function fails in a worker.
-
-All affected runs share this value, so the failure never silently disables a limit.
-"""
 DYNAMIC: Final = ("job", "queue", "tenant")
 """The key names that operators can limit without a declaration, as in `tenant=acme`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _KeySpec:
+    """The declaration from which a run's limit key is computed."""
+
     name: str
     by: By | None
     is_hidden: bool = False
     """Whether the value is secret and must be replaced with a digest."""
 
-
-@lru_cache(65536)
-def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
-    """Return the limit keys in a partition key."""
-    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if not key.startswith((ORDERED, CHUNK)))
-
-
-def _parse_chunk_name(partition_key: str) -> str:
-    """Return the name of a partition key's `CHUNK` part, or `""` if it has none."""
-    _, has_chunk, rest = partition_key.partition(SEPARATOR + CHUNK)
-    return has_chunk and CHUNK + limit_name(rest)
-
-
-def parse_order_key(partition_key: str) -> str | None:
-    """Return the `Ordered` key, `""` if its value is `None`, or `None` if there is none."""
-    if ORDERED not in partition_key:
-        return None
-    key = partition_key.partition(SEPARATOR + ORDERED)[0].rpartition(SEPARATOR)[2]
-    return "" if key == f"{limit_name(key)}=" else key
-
-
-def has_order_value(order_key: str) -> bool:
-    """Return `False` if the key's value is missing, as it is when a payload cannot be decrypted."""
-    return bool(order_key) and not order_key.endswith(f"={UNKNOWN}")
-
-
-@lru_cache(65536)
-def parse_fairness_key(partition_key: str) -> str:
-    """Return the fairness key in a partition key, or `""` without fair queueing."""
-    return partition_key.partition(SEPARATOR)[0][2:]
-
-
-def upper_bound(first: str) -> str:
-    """Return a bound past the partition keys whose first character is `first`.
-
-    The second character is always a digit, `=`, or `SEPARATOR`. Don't use the highest code
-    point, because MySQL cannot list its sessions while a statement contains it.
-    """
-    return f"{first}~"
-
-
-def limit_name(key: str) -> str:
-    """Return the name of a limit key, such as `customer_id` for `customer_id=42`."""
-    return key.partition("=")[0]
-
-
-def limit_key(name: str, value: object) -> str:
-    """Build a limit key such as `tenant=acme`, hashing long or unprintable values."""
-    return f"{name}={_format_value(value)}"
+    @property
+    def template(self) -> str:
+        """The limit key without a run's value."""
+        return self.name if self.by is None else limit_key(self.name, None)
 
 
 class _State(NamedTuple):
@@ -151,70 +92,88 @@ class Partitions:
         """
         self._jobs = jobs
         self._queues = queues
-        self._weights = {
-            (name, _format_value(str(normalize_name(value)) or None)): weight
-            for name, queue in queues.items()
-            for value, weight in queue.weights.items()
-        }
+        self.job_names = jobs.keys()
         self.declared: dict[str, Rule] = {}
+        """The limits in this code, by key name."""
         self._adopted: dict[str, Rule] = {}
         """The limits published by newer workers, for keys this code does not declare."""
         self._is_per_value: dict[str, bool] = {}
         """Whether each key name has a separate limit per value."""
         self._state = _State({}, {}, {})
         self._is_dynamic = False
+        """Whether an operator has limited a job, queue, or tenant."""
         self._failing: set[str] = set()
         """The names of the `by=` functions whose failure this worker has logged."""
-        self._job_keys = {
-            name: self._declare(job.limits, limit_key("job", job.name), f"job {job.name!r}", job.hidden_fields)
-            for name, job in jobs.items()
-            if job.limits or job.chunk
-        }
-        self._chunk_names = {
-            name: _name_chunk(limit_key("job", job.name), job.chunk) for name, job in jobs.items() if job.chunk
-        }
-        self._chunks = {chunk_name: jobs[name].chunk for name, chunk_name in self._chunk_names.items()}
-        self._queue_keys = {
-            name: self._declare(queue.limits, f"queue={name}", f"queue {name!r}")
-            for name, queue in queues.items()
-            if queue.limits
-        }
+        self.partitioned_queues: set[str] = set()
+
+        self._job_keys: dict[str, tuple[_KeySpec, ...]] = {}
+        self._chunk_names: dict[str, str] = {}
+        self._chunks: dict[str, Chunk] = {}
+        """The settings of each chunk name."""
+        self.ordered_jobs: dict[str, str] = {}
+        """The name of each ordered job's key."""
+        for name, job in jobs.items():
+            self._add_job(name, job)
+
+        self._queue_keys: dict[str, tuple[_KeySpec, ...]] = {}
+        self._fair_by: dict[str, By] = {}
+        self._weights: dict[tuple[str, str], float] = {}
+        self.ordered_queues: dict[str, str] = {}
+        """The name of each ordered queue's key."""
         for name, queue in queues.items():
-            self._check_fields(
-                name, {*field_names(queue.fair_by), *(field for limit in queue.limits for field in limit.fields)}
-            )
-        limited = {jobs[name].queue for name in self._job_keys}
-        self.partitioned_queues = limited.union(
-            name for name, queue in queues.items() if queue.limits or queue.fair_by is not None
-        )
+            self._add_queue(name, queue)
+
         self.has_any = bool(self.partitioned_queues)
         """Whether any job or queue has limits or fair queueing."""
-        self.job_names = jobs.keys()
-        self.ordered_jobs = {
-            name: limit.key or limit_key("job", job.name)
-            for name, job in jobs.items()
-            if (limit := _find_ordered(job.limits))
-        }
-        """The name of each ordered job's key."""
-        self.ordered_queues = {
-            name: limit.key or f"queue={name}"
-            for name, queue in queues.items()
-            if (limit := _find_ordered(queue.limits))
-        }
-        self.queues_with_order = {*self.ordered_queues, *(jobs[name].queue for name in self.ordered_jobs)}
-        self.has_order = bool(self.queues_with_order)
-        if self.ordered_jobs:  # A job that has moved to another queue can have runs in its former queue.
+        self.queues_with_order = set(self.ordered_queues)
+        if self.ordered_jobs:
+            self.queues_with_order.update(jobs[name].queue for name in self.ordered_jobs)
+            # A job that has moved to another queue can have runs in its former queue.
             self.queues_with_order.update(queues)
+        self.has_order = bool(self.queues_with_order)
         self._check_orders()
+
+    def _add_job(self, name: str, job: Definition) -> None:
+        if not job.limits and not job.chunk:
+            return
+        self.partitioned_queues.add(job.queue)
+        default_key = limit_key("job", job.name)
+        self._job_keys[name] = self._declare(job.limits, default_key, f"job {job.name!r}", job.hidden_fields)
+        if job.chunk:
+            chunk_name = _name_chunk(job.name, job.chunk)
+            self._chunk_names[name] = chunk_name
+            self._chunks[chunk_name] = job.chunk
+        ordered = _find_ordered(job.limits)
+        if ordered is not None:
+            self.ordered_jobs[name] = ordered.key or default_key
+
+    def _add_queue(self, name: str, queue: Queue) -> None:
+        default_key = f"queue={name}"
+        if queue.limits:
+            self.partitioned_queues.add(name)
+            self._queue_keys[name] = self._declare(queue.limits, default_key, f"queue {name!r}")
+        if queue.fair_by is not None:
+            self.partitioned_queues.add(name)
+            self._fair_by[name] = queue.fair_by
+        for value, weight in queue.weights.items():
+            text = str(normalize_name(value))
+            fairness_key = format_value(text) if text else ""
+            self._weights[name, fairness_key] = weight
+        ordered = _find_ordered(queue.limits)
+        if ordered is not None:
+            self.ordered_queues[name] = ordered.key or default_key
+        self._check_fields(name, queue)
 
     def _check_orders(self) -> None:
         """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
         is_hidden = dict.fromkeys(self.ordered_queues.values(), False)
         for job in self._jobs.values():
             name = self.order_name(job.name, job.queue, strict=True)
-            limit = name and (_find_ordered(job.limits) or _find_ordered(self._queues[job.queue].limits))
-            is_secret = bool(limit and limit.fields & job.hidden_fields)
-            if name and is_hidden.setdefault(name, is_secret) != is_secret:
+            ordered = self._get_ordered(job.name, job.queue)
+            if name is None or ordered is None:
+                continue
+            is_secret = bool(ordered.fields & job.hidden_fields)
+            if is_hidden.setdefault(name, is_secret) != is_secret:
                 raise InvalidOption(
                     f"Expected the Ordered key {name!r} to be secret everywhere or nowhere, but job {job.name!r} "
                     "differs. Mark the field as secret in all of the jobs, and declare Ordered on jobs, not on a queue."
@@ -235,58 +194,81 @@ class Partitions:
                 f"Job {job!r} has chunk=, but queue {queue!r} is Ordered, and a failed run would be overtaken by the "
                 "rest of its chunk. Use another queue."
             )
-        return self.ordered_jobs.get(job) or self.ordered_queues.get(queue)
-
-    def _holds_key(self, job: str, queue: str) -> bool:
         if job in self.ordered_jobs:
-            return _has_hold(self._jobs[job].limits)
-        return queue in self.ordered_queues and _has_hold(self._queues[queue].limits)
+            return self.ordered_jobs[job]
+        return self.ordered_queues.get(queue)
+
+    def _get_ordered(self, job: str, queue: str) -> Ordered | None:
+        if job in self.ordered_jobs:
+            return _find_ordered(self._jobs[job].limits)
+        if queue in self.ordered_queues:
+            return _find_ordered(self._queues[queue].limits)
+        return None
 
     def lacks_order_key(self, partition_key: str, job: str, queue: str) -> bool:
         """Return `True` if the job is ordered, but a partition key has no order key of that name."""
         name = self.order_name(job, queue)
-        key = parse_order_key(partition_key)
-        return name is not None and key not in ("", name) and limit_name(key or "") != name
+        if name is None:
+            return False
+        order_key = PartitionKey.parse(partition_key).order_key
+        if order_key is None:
+            return True
+        if order_key == "":  # A run without a value is not ordered under any name.
+            return False
+        return name not in (order_key, limit_name(order_key))
 
-    def _check_fields(self, queue: str, referenced: set[str]) -> None:
-        """Raise `InvalidOption` if none of the queue's jobs has a referenced field."""
-        job_fields = [job.payload.fields for job in self._jobs.values() if job.queue == queue]
-        names = {"tenant", *(name for fields in job_fields for name in fields or ())}
-        if job_fields and None not in job_fields and (unknown := referenced - names):
+    def _check_fields(self, name: str, queue: Queue) -> None:
+        """Raise `InvalidOption` if none of the queue's jobs has a field that it refers to."""
+        jobs = [job for job in self._jobs.values() if job.queue == name]
+        if not jobs:
+            return
+        available = {"tenant"}
+        for job in jobs:
+            if job.payload.fields is None:  # This payload can have any field.
+                return
+            available.update(job.payload.fields)
+        referenced = set(field_names(queue.fair_by))
+        for limit in queue.limits:
+            referenced.update(limit.fields)
+        unknown = referenced - available
+        if unknown:
             raise InvalidOption(
-                f"No job in queue {queue!r} has a field {min(unknown)!r}. "
-                f"Available fields: {', '.join(sorted(names)) or 'none'}."
+                f"No job in queue {name!r} has a field {min(unknown)!r}. "
+                f"Available fields: {', '.join(sorted(available))}."
             )
 
     def _declare(
-        self, limits: Iterable[Limit], default: str, owner: str, hidden: frozenset[str] = frozenset()
+        self, limits: Iterable[Limit], default_key: str, owner: str, hidden: frozenset[str] = frozenset()
     ) -> tuple[_KeySpec, ...]:
-        keys: dict[str, _KeySpec] = {}
+        """Add the limits of a job or queue to `declared`, and return their keys."""
+        specs: dict[str, _KeySpec] = {}
         for limit in limits:
-            name = limit.key or default
-            rule = limit_to_rule(limit)
+            name = limit.key or default_key
             is_per_value = limit.by is not None
-            if self._is_per_value.setdefault(name, is_per_value) != is_per_value or (
-                name in keys and keys[name].by != limit.by
-            ):
+            differs_elsewhere = self._is_per_value.setdefault(name, is_per_value) != is_per_value
+            differs_here = name in specs and specs[name].by != limit.by
+            if differs_elsewhere or differs_here:
                 raise InvalidOption(
                     f"The limit key {name!r} of {owner} is declared with different by= values. "
                     "Give one of the limits another key=."
                 )
-            existing = self.declared.get(name, Rule())
-            for field in fields(Rule):
-                old_value = getattr(existing, field.name)
-                new_value = getattr(rule, field.name)
-                if None not in (old_value, new_value) and old_value != new_value:
-                    raise InvalidOption(
-                        f"The limit key {name!r} of {owner} has conflicting limits "
-                        f"({Rule(**{field.name: old_value})}; {rule}). "
-                        "Use the same values for both, or separate them with key=."
-                    )
-            self.declared[name] = override_rule(existing, rule)
-            keys[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
+            self._merge_rule(name, limit_to_rule(limit), owner)
+            specs[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
         # Keys that many runs share come first. The store relies on this order when it scans partitions.
-        return tuple(sorted(keys.values(), key=lambda key: (key.by is not None, key.name)))
+        return tuple(sorted(specs.values(), key=lambda spec: (spec.by is not None, spec.name)))
+
+    def _merge_rule(self, name: str, rule: Rule, owner: str) -> None:
+        existing = self.declared.get(name, NO_RULE)
+        for field in fields(Rule):
+            old_value = getattr(existing, field.name)
+            new_value = getattr(rule, field.name)
+            if old_value is not None and new_value is not None and old_value != new_value:
+                raise InvalidOption(
+                    f"The limit key {name!r} of {owner} has conflicting limits "
+                    f"({Rule(**{field.name: old_value})}; {rule}). "
+                    "Use the same values for both, or separate them with key=."
+                )
+        self.declared[name] = override_rule(existing, rule)
 
     @property
     def settings(self) -> Mapping[str, Rule]:
@@ -301,24 +283,37 @@ class Partitions:
 
     def rule(self, key: str) -> Rule | None:
         """Return the effective limits for a key, or `None` if it is unlimited."""
-        settings, rules, _ = self._state
-        rule = rules.get(key)
+        state = self._state
+        rule = state.rules.get(key)
         if rule is None:
-            if len(rules) > MAX_CACHE_SIZE:
-                rules.clear()
-            name = limit_name(key)
-            declared = self.declared.get(key) or self.declared.get(name)
-            declared = declared or self._adopted.get(key) or self._adopted.get(name) or NO_RULE
-            rule = override_rule(override_rule(declared, settings.get(name)), settings.get(key))
-            if key == f"{name}=" or rule == NO_RULE:  # Runs whose `by=` value is None are unlimited.
-                rule = NO_RULE
-            rules[key] = rule
+            if len(state.rules) > MAX_CACHE_SIZE:
+                state.rules.clear()
+            rule = self._compute_rule(key, state.settings)
+            state.rules[key] = rule
         return None if rule is NO_RULE else rule
+
+    def _compute_rule(self, key: str, settings: Mapping[str, Rule]) -> Rule:
+        if limit_value(key) == "":  # Runs whose `by=` value is None are unlimited.
+            return NO_RULE
+        rule = self._find_declared(key)
+        rule = override_rule(rule, settings.get(limit_name(key)))
+        rule = override_rule(rule, settings.get(key))
+        return NO_RULE if rule == NO_RULE else rule  # The caller compares by identity, which is faster.
+
+    def _find_declared(self, key: str) -> Rule:
+        for rules in (self.declared, self._adopted):
+            for name in (key, limit_name(key)):
+                if name in rules:
+                    return rules[name]
+        return NO_RULE
 
     def limits_concurrency(self, partition_key: str) -> bool:
         """Return `True` if a partition key includes a `Concurrency` or `Ordered` key."""
-        rules = map(self.rule, parse_limit_keys(partition_key))
-        return bool(partition_key) and any(rule is not None and rule.concurrency is not None for rule in rules)
+        for key in PartitionKey.parse(partition_key).limit_keys:
+            rule = self.rule(key)
+            if rule is not None and rule.concurrency is not None:
+                return True
+        return False
 
     def adopt(self, limits: Mapping[str, Mapping[str, Any]]) -> None:
         """Enforce a newer worker's limits for keys that this code does not declare."""
@@ -335,20 +330,22 @@ class Partitions:
 
         Workers with the same digests build their partition keys from the same parts.
         """
-        declared = {f"job {name}": keys for name, keys in self._job_keys.items()}
-        declared |= {f"queue {name}": keys for name, keys in self._queue_keys.items()}
-        parts = {
-            name: [key.name if key.by is None else f"{key.name}=" for key in keys] for name, keys in declared.items()
-        }
-        for job, chunk_name in self._chunk_names.items():
-            parts[f"job {job}"].append(chunk_name)
-        for queue in filter(self.is_fair, self._queues):
-            parts.setdefault(f"queue {queue}", []).append("=")
-        for job, name in self.ordered_jobs.items():
-            parts[f"job {job}"] += [name, HOLDS if _has_hold(self._jobs[job].limits) else ORDERED]
-        for queue, name in self.ordered_queues.items():
-            parts[f"queue {queue}"] += [name, HOLDS if _has_hold(self._queues[queue].limits) else ORDERED]
-        return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
+        layouts: dict[str, PartitionKey] = {}
+        for job, specs in self._job_keys.items():
+            layouts[f"job {job}"] = PartitionKey(
+                limit_keys=tuple(spec.template for spec in specs),
+                ordered_by=self.ordered_jobs.get(job),
+                holds_order=_holds_order(_find_ordered(self._jobs[job].limits)),
+                chunk_key=self._chunk_names.get(job),
+            )
+        for queue in (*self._queue_keys, *self._fair_by):
+            layouts[f"queue {queue}"] = PartitionKey(
+                fairness_key="" if self.is_fair(queue) else None,
+                limit_keys=tuple(spec.template for spec in self._queue_keys.get(queue, ())),
+                ordered_by=self.ordered_queues.get(queue),
+                holds_order=_holds_order(_find_ordered(self._queues[queue].limits)),
+            )
+        return {name: layout.digest_layout() for name, layout in layouts.items()}
 
     def is_partitioned(self, queue: str) -> bool:
         """Return `True` if all due runs of the queue are partitioned."""
@@ -359,35 +356,40 @@ class Partitions:
 
     def get_chunk(self, partition_key: str) -> Chunk | None:
         """Return the settings by which a partition's runs share calls, if they do."""
+        key = PartitionKey.parse(partition_key)
         # A client without the job's definition can put its runs in an ordered queue, where they go alone.
-        return (
-            self._chunks.get(_parse_chunk_name(partition_key))
-            if self._chunks and ORDERED not in partition_key
-            else None
-        )
+        if key.chunk_name is None or key.ordered_by is not None:
+            return None
+        return self._chunks.get(key.chunk_name)
 
     def reads_payload(self, job: str, queue: str) -> bool:
         """Return `True` if the partition key depends on the run's payload."""
-        return any(by not in (None, "tenant") for by in self._list_selectors(job, queue))
+        return any(by != "tenant" for by in self._list_selectors(job, queue))
 
     def key_fields(self, job: str, queue: str) -> set[str]:
         """Return the payload fields that any `by=` of a job or its queue names."""
-        names = {name for by in self._list_selectors(job, queue) for name in field_names(by)} - {"tenant"}
-        if unique := self._jobs[job].declared.get("unique"):
-            names.update(unique.by or ())
+        names: set[str] = set()
+        for by in self._list_selectors(job, queue):
+            names.update(field_names(by))
+        names.discard("tenant")
+        unique = self._jobs[job].declared.get("unique")
+        if unique and unique.by:
+            names.update(unique.by)
         return names
 
-    def _list_selectors(self, job: str, queue: str) -> tuple[By | None, ...]:
-        fair_by = self._queues[queue].fair_by if queue in self._queues else None
-        chunk = self._jobs[job].chunk if job in self._chunk_names else None
-        return (fair_by, chunk.by if chunk else None, *(key.by for key in self._declared_keys(job, queue)))
+    def _list_selectors(self, job: str, queue: str) -> list[By]:
+        """Return every `by=` and `fair_by=` that contributes to the partition key."""
+        selectors = [spec.by for spec in self._declared_keys(job, queue)]
+        selectors.append(self._fair_by.get(queue))
+        if job in self._chunk_names:
+            selectors.append(self._chunks[self._chunk_names[job]].by)
+        return [by for by in selectors if by is not None]
 
     def weight(self, queue: str, fairness_key: str) -> float:
         return self._weights.get((queue, fairness_key), 1.0)
 
     def is_fair(self, queue: str) -> bool:
-        config = self._queues.get(queue)
-        return config is not None and config.fair_by is not None
+        return queue in self._fair_by
 
     def assign(self, envelope: Envelope) -> Envelope:
         """Return the envelope with its partition key set.
@@ -397,9 +399,11 @@ class Partitions:
         """
         is_due = not (envelope.delay or envelope.run_at or envelope.after)
         # Workers assign the partition later if the run is not yet due or its keys are not known here.
-        partition_key = self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
-        if partition_key and envelope.version > self._jobs[envelope.job].version:
-            partition_key = ""
+        partition_key = ""
+        if is_due and envelope.job in self._jobs:
+            partition_key = self.compute_key(envelope)
+            if envelope.version > self._jobs[envelope.job].version:
+                partition_key = ""
         if partition_key == envelope.partition_key:
             return envelope
         return envelope.model_copy(update={"partition_key": partition_key})
@@ -416,50 +420,53 @@ class Partitions:
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
-        order_name = self.has_order and self.order_name(run.job, run.queue, strict=strict)
-        order_key = None
+        order_name = self.order_name(run.job, run.queue, strict=strict)
+        ordered_by = None
         for spec in self._declared_keys(run.job, run.queue):
-            keys.append(self._format_key(spec, run, strict, ordered=spec.name == order_name))
-            if spec.name == order_name:
-                order_key = keys[-1]
-        fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
-        fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
-        keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
-        if run.job in self._chunk_names:
-            keys.append(self._format_chunk_key(run, strict))
-        if order_key is not None:
-            keys.insert(keys.index(order_key) + 1, HOLDS if self._holds_key(run.job, run.queue) else ORDERED)
-        partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
-        if len(partition_key) > MAX_PARTITION_KEY_LENGTH - len(PARKED):
-            short = (
-                f"{limit_name(key)}={digest_value(key)}" if "=" in key and key != order_key else key for key in keys
-            )
-            partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *short])
-        return partition_key
+            is_ordered = spec.name == order_name
+            key = self._compute_limit_key(spec, run, strict, ordered=is_ordered)
+            if key not in keys:
+                keys.append(key)
+            if is_ordered:
+                ordered_by = key
+        fairness_key = None
+        if run.queue in self._fair_by:
+            fairness_key = format_value(self._resolve_value(self._fair_by[run.queue], run, strict))
+        return PartitionKey(
+            priority=run.priority,
+            fairness_key=fairness_key,
+            limit_keys=tuple(keys),
+            ordered_by=ordered_by,
+            holds_order=_holds_order(self._get_ordered(run.job, run.queue)),
+            chunk_key=self._compute_chunk_key(run, strict),
+        ).format()
 
     def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         """Return `True` if a partition key matches the current limits and fairness."""
         current = self._state.current
         cache_key = (partition_key, job, queue, tenant)
-        if cache_key not in current:
+        matches = current.get(cache_key)
+        if matches is None:
             if len(current) > MAX_CACHE_SIZE:
                 current.clear()
-            current[cache_key] = self._matches_limits(*cache_key)
-        return current.get(cache_key, True)
+            matches = self._matches_limits(PartitionKey.parse(partition_key), job, queue, tenant)
+            current[cache_key] = matches
+        return matches
 
-    def _matches_limits(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
-        keys = [key.name if key.by is None else f"{key.name}=" for key in self._declared_keys(job, queue)]
-        keys += self._dynamic_keys(job, queue, tenant)
-        has_fairness_key = partition_key.partition(SEPARATOR)[0][1:2] == "="
-        if has_fairness_key != self.is_fair(queue):
+    def _matches_limits(self, stored: PartitionKey, job: str, queue: str, tenant: str | None) -> bool:
+        was_fair = stored.fairness_key is not None
+        if was_fair != self.is_fair(queue):
             return False
-        if _parse_chunk_name(partition_key) != self._chunk_names.get(job, ""):
+        if stored.chunk_name != self._chunk_names.get(job):
             return False
-        if (ORDERED in partition_key) != (self.order_name(job, queue) is not None):
+        ordered = self._get_ordered(job, queue)
+        was_ordered = stored.ordered_by is not None
+        is_ordered = ordered is not None
+        if was_ordered != is_ordered or stored.holds_order != _holds_order(ordered):
             return False
-        if (HOLDS in partition_key) != self._holds_key(job, queue):
-            return False
-        return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
+        expected = [spec.template for spec in self._declared_keys(job, queue)]
+        expected += self._dynamic_keys(job, queue, tenant)
+        return _strip_values(expected) == _strip_values(stored.limit_keys)
 
     def _declared_keys(self, job: str, queue: str) -> tuple[_KeySpec, ...]:
         return self._queue_keys.get(queue, ()) + self._job_keys.get(job, ())
@@ -468,47 +475,61 @@ class Partitions:
         """Return the run's tenant, queue, and job keys that an operator has limited."""
         if not self._is_dynamic:
             return []
-        values = {"tenant": tenant, "queue": queue, "job": job}
-        keys = {name: limit_key(name, value) for name, value in values.items() if value}
-        return [key for name, key in keys.items() if name in self.settings or key in self.settings]
+        keys: list[str] = []
+        for name, value in (("tenant", tenant), ("queue", queue), ("job", job)):
+            key = limit_key(name, value)
+            is_limited = name in self.settings or key in self.settings
+            if value and is_limited:
+                keys.append(key)
+        return keys
 
-    def _format_key(self, key: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:
-        if key.by is None:
-            return key.name
-        value = self._resolve_value(key.by, run, strict)
+    def _compute_limit_key(self, spec: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:
+        if spec.by is None:
+            return spec.name
+        value = self._resolve_value(spec.by, run, strict)
         if value is None and ordered:  # A missing tenant must not disable the order.
-            parts = [_format_value(self._resolve_value(name, run, strict)) for name in field_names(key.by)]
-            value = "/".join(parts) if any(parts) else None
-        text = _format_value(value)
-        return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"
+            parts = [format_value(_read_field(name, run)) for name in field_names(spec.by)]
+            if any(parts):
+                value = "/".join(parts)
+        if value is not None and spec.is_hidden:
+            value = digest_value(format_value(value))
+        return limit_key(spec.name, value)
 
-    def _format_chunk_key(self, run: Envelope, strict: bool) -> str:
-        name = self._chunk_names[run.job]
-        chunk = self._chunks[name]
-        if chunk is None or chunk.by is None:
-            return f"{name}="
-        # Unlike a limit, a chunk treats `None` as a value, so resolve each field separately.
-        selectors: Iterable[By] = field_names(chunk.by) or [chunk.by]
-        values = [self._resolve_value(by, run, strict) for by in selectors]
-        if callable(chunk.by) and values == [UNKNOWN]:
-            values = [run.id]
-        return f"{name}={digest_value(orjson.dumps([run.tenant, values], option=orjson.OPT_SORT_KEYS).decode())}"
+    def _compute_chunk_key(self, run: Envelope, strict: bool) -> str | None:
+        name = self._chunk_names.get(run.job)
+        if name is None:
+            return None
+        by = self._chunks[name].by
+        if by is None:
+            return limit_key(name, None)
+        if callable(by):
+            values = [self._call_selector(by, run, strict)]
+            if values == [UNKNOWN]:  # Without a value, the run must not share a call.
+                values = [run.id]
+        else:
+            # Unlike a limit, a chunk treats `None` as a value, so read each field separately.
+            values = [_read_field(field, run) for field in field_names(by)]
+        identity = orjson.dumps([run.tenant, values], option=orjson.OPT_SORT_KEYS).decode()
+        return limit_key(name, digest_value(identity))
 
     def _resolve_value(self, by: By, run: Envelope, strict: bool) -> object:
-        if by == "tenant":
-            return run.tenant
-        if not callable(by):
-            if isinstance(by, str):
-                payload = run.payload
-                return cast("dict[str, Any]", payload).get(by) if isinstance(payload, dict) else None
-            values = [self._resolve_value(name, run, strict) for name in by]
-            return None if None in values else "/".join(map(_format_value, values))
+        """Return a run's value for a `by=`, or `None` if any of its fields is missing."""
+        if callable(by):
+            return self._call_selector(by, run, strict)
+        if isinstance(by, str):
+            return _read_field(by, run)
+        values = [_read_field(name, run) for name in by]
+        if None in values:
+            return None
+        return "/".join(map(format_value, values))
+
+    def _call_selector(self, by: Callable[[Any], object], run: Envelope, strict: bool) -> object:
         name = getattr(by, "__name__", "by")
         has_returned = False
         try:
             value = by(decode_known(self._jobs[run.job], run.payload, run.version))
             has_returned = True
-            return value if value is None else _format_value(value)
+            return None if value is None else format_value(value)
         except Exception as error:  # User code can raise anything, and its message could expose the payload.
             reason = "did not return a string or a number" if has_returned else f"raised {type(error).__name__}"
             if not strict:
@@ -521,36 +542,32 @@ class Partitions:
             raise InvalidOption(f"Could not compute a limit key for {run.job}: {name}() {reason}.") from None
 
 
-def _name_chunk(job_key: str, chunk: Chunk) -> str:
+def _read_field(name: str, run: Envelope) -> object:
+    if name == "tenant":
+        return run.tenant
+    payload = run.payload
+    if not isinstance(payload, dict):
+        return None
+    return cast("dict[str, Any]", payload).get(name)
+
+
+def _name_chunk(job: str, chunk: Chunk) -> str:
     """Return a name that changes with `by=`, so that a deploy regroups the waiting runs."""
-    job = job_key.removeprefix("job=")
-    return CHUNK + digest_value(f"{job} {getattr(chunk.by, '__name__', 'by') if callable(chunk.by) else chunk.by!r}")
+    by = getattr(chunk.by, "__name__", "by") if callable(chunk.by) else chunk.by
+    return digest_value(f"{format_value(job)} {by!r}")
 
 
 def _find_ordered(limits: Iterable[Limit]) -> Ordered | None:
-    return next((limit for limit in limits if isinstance(limit, Ordered)), None)
+    for limit in limits:
+        if isinstance(limit, Ordered):
+            return limit
+    return None
 
 
-def _has_hold(limits: Iterable[Limit]) -> bool:
-    return any(isinstance(limit, Ordered) and limit.on_dead_letter == "hold" for limit in limits)
+def _holds_order(ordered: Ordered | None) -> bool:
+    return ordered is not None and ordered.on_dead_letter == "hold"
 
 
-def _strip_value(key: str) -> str:
-    """Return a limit key without its value, keeping the `=` if there is one."""
-    name, has_value, _ = key.partition("=")
-    return name + has_value
-
-
-def _format_value(value: object) -> str:
-    """Format a value for a partition key, hashing it if it is long or unprintable."""
-    if value is None:
-        return ""
-    text = (
-        normalize_name(value) if isinstance(value, str) else orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
-    )
-    return text if len(text) <= MAX_VALUE_LENGTH and text.isprintable() and text else digest_value(text)
-
-
-def digest_value(text: str) -> str:
-    """Return the digest that replaces a long, unprintable, or secret value in a key."""
-    return "#" + sha256(text.encode()).hexdigest()[:16]
+def _strip_values(keys: Iterable[str]) -> set[tuple[str, bool]]:
+    """Reduce each limit key to its name, and whether it has a value."""
+    return {(limit_name(key), limit_value(key) is not None) for key in keys}

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
 from actorjobs._jobs.dispatch.routing import current_tenant, external_publisher
+from actorjobs._jobs.partition_key import limit_name, limit_value
 from actorjobs._model.run import Envelope, Run
 from actorjobs.errors import InvalidOption, PolicyDenied
 
@@ -157,7 +158,8 @@ class Guard:
 
     async def limit(self, key: str) -> None:
         """Raise `PolicyDenied` unless the limit with this key may be changed."""
-        name, _, value = key.partition("=")
+        name = limit_name(key)
+        value = limit_value(key) or ""
         tenant, job, queue = (value if name == kind else None for kind in ("tenant", "job", "queue"))
         await self.require("pause", tenant=tenant, job=job, queue=queue)
 

@@ -16,7 +16,7 @@ from sqlalchemy import Connection, case, delete, func, select
 from actorjobs._codec import decode, encode
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._jobs.declare.schedule import Schedule, envelope_for_tick
-from actorjobs._jobs.partitions import limit_key
+from actorjobs._jobs.partition_key import limit_key
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event, text
 
-from actorjobs._jobs.partitions import PARKED
+from actorjobs._jobs.partition_key import PARKED
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._store.limits import statements
 from actorjobs._store.limits.cursor import PartitionCursor

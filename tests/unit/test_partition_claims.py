@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from copy import deepcopy
 from functools import partial
 
-from actorjobs._jobs.partitions import SEPARATOR
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.limits.cursor import PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 
 
 def partition_key(*keys: str, fairness_key: str = "", priority: int = 5) -> str:
-    return SEPARATOR.join([f"{9 - priority}:{fairness_key}", *keys])
+    return PartitionKey(priority, fairness_key, keys).format()
 
 
 def test_priority_outranks_fairness_and_age() -> None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, case, func, select
 
-from actorjobs._jobs.partitions import PARKED, limit_key, parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey, limit_key, limit_name, limit_value
 from actorjobs._store.context import StoreContext
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.overrides import compute_usage, load_overrides
@@ -48,7 +48,7 @@ class _Group(NamedTuple):
         keys = {limit_key("queue", self.queue), limit_key("job", self.job)}
         if self.tenant:
             keys.add(limit_key("tenant", self.tenant))
-        return keys.union(parse_limit_keys(self.partition_key))
+        return keys.union(PartitionKey.parse(self.partition_key).limit_keys)
 
 
 def measure_waits(
@@ -57,7 +57,8 @@ def measure_waits(
     """Return the age in seconds of the oldest due run in these queues, by queue and reason."""
     now = context.now(connection)
     overrides = load_overrides(connection, context.namespace)
-    tenants = [key.removeprefix("tenant=") for key in overrides if key.startswith("tenant=")]
+    values = (limit_value(key) for key in overrides if limit_name(key) == "tenant")
+    tenants = [value for value in values if value is not None]
     groups = [group for name in names for group in _fetch_groups(context, connection, name, tenants, now)]
     keys = {key for group in groups for key in group.limit_keys}
     exhausted = {usage.key: usage for usage in compute_usage(connection, context, keys, Counter()) if usage.is_full}
@@ -101,6 +102,6 @@ def _find_reason(group: _Group, exhausted: Sequence[LimitUsage], workers: Sequen
         return WaitReason.NO_WORKER
     if not any(group.version <= worker.jobs.get(group.job, -1) for worker in available):
         return WaitReason.UNKNOWN_JOB
-    if exhausted or group.partition_key.startswith(PARKED):
+    if exhausted or PartitionKey.parse(group.partition_key).is_parked:
         return WaitReason.LIMITED
     return WaitReason.QUEUED

@@ -16,7 +16,7 @@ import orjson
 from sqlalchemy import Connection, func, select
 
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
-from actorjobs._jobs.partitions import has_order_value, limit_name
+from actorjobs._jobs.partition_key import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait, with_outcome
 from actorjobs._model.lifecycle import TERMINAL

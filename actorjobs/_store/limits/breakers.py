@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Outcome
 from actorjobs._store.context import StoreContext
@@ -53,11 +53,11 @@ class BreakerHook:
             self._locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
-            for key in keys.intersection(parse_limit_keys(settlement.claim.partition_key)):
+            for key in keys.intersection(PartitionKey.parse(settlement.claim.partition_key).limit_keys):
                 locked.limiters[key].record_outcome(started, failed=settlement.outcome in _FAILURES)
         self._locks.save(connection, locked)
         return ()
 
     def _breaker_keys(self, partition_key: str) -> list[str]:
-        rules = {key: self._context.partitions.rule(key) for key in parse_limit_keys(partition_key)}
+        rules = {key: self._context.partitions.rule(key) for key in PartitionKey.parse(partition_key).limit_keys}
         return [key for key, rule in rules.items() if rule is not None and rule.breaker is not None]

@@ -15,7 +15,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from actorjobs._jobs.options.chunk import Chunk
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.statements import ChunkRow, PartitionSql
 
@@ -54,7 +54,7 @@ class ChunkClaimer:
         run_ids = [run_id for ids in members.values() for run_id in ids]
         claims = {claim.run_id: claim for claim in self._sql.by_id.claim(self._connection, run_ids, owner, self._now)}
         # Limits count calls, so only the first run stays in the partition.
-        uncounted = [run_id for key, ids in members.items() if parse_limit_keys(key) for run_id in ids[1:]]
+        uncounted = [run_id for key, ids in members.items() if PartitionKey.parse(key).limit_keys for run_id in ids[1:]]
         self._sql.assign(self._connection, dict.fromkeys(uncounted, ""))
         return {
             key: replace(claims[first], followers=tuple(replace(claims[run_id], partition_key="") for run_id in others))

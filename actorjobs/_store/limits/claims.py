@@ -18,7 +18,7 @@ from sqlalchemy import Connection
 
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._jobs.partitions import limit_name, parse_fairness_key, parse_limit_keys, parse_order_key
+from actorjobs._jobs.partition_key import PartitionKey, collect_limit_keys, limit_name
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.chunks import MAX_CHUNKS, ChunkClaimer
@@ -163,10 +163,11 @@ class PartitionClaimer:
         key = self._queues[queue].sole_partition if queue in self._queues else ""
         if not key or request.poison_candidates or not self._context.dialect.has_pipelining:
             return None
-        if parse_order_key(key) or partitions.get_chunk(key) or "tenant" in map(limit_name, partitions.settings):
+        parsed = PartitionKey.parse(key)
+        if parsed.order_key or partitions.get_chunk(key) or "tenant" in map(limit_name, partitions.settings):
             return None
         concurrency: dict[str, int] = {}
-        for name in parse_limit_keys(key):
+        for name in parsed.limit_keys:
             if (rule := partitions.rule(name)) is not None:
                 if not rule.concurrency or rule != Rule(concurrency=rule.concurrency) or self._locks.is_contended(name):
                     return None
@@ -284,13 +285,13 @@ class PartitionClaimer:
     def _keep_heads(self, scan: _Scan, capacity: Capacity, now: datetime) -> None:
         """Reduce the candidates of ordered partitions to the heads of their keys."""
         scan.order = self.ordering.check(scan.connection, scan.request, scan.candidates, capacity.keys, now)
-        scan.candidates = {key: run_ids for key, run_ids in scan.candidates.items() if not parse_order_key(key)}
+        scan.candidates = {
+            key: run_ids for key, run_ids in scan.candidates.items() if not PartitionKey.parse(key).order_key
+        }
         scan.candidates |= {key: [run_id] for key, run_id in scan.order.heads.items()}
 
     def _lock_keys(self, scan: _Scan) -> LockedKeys:
-        locked = self._locks.lock(
-            scan.connection, {key for partition_key in scan.candidates for key in parse_limit_keys(partition_key)}
-        )
+        locked = self._locks.lock(scan.connection, collect_limit_keys(scan.candidates))
         if isinstance(locked, MissingKeys):
             # The rollback undoes any assignment, which invalidates the candidates.
             raise KeysMissing(locked.keys, {} if scan.has_assigned else scan.candidates)
@@ -346,11 +347,12 @@ class PartitionClaimer:
         if scan.request.poison_candidates:
             return candidates
         cursor = scan.queue.cursor
-        ranks = [
-            (key[0], scan.queue.fairness.get_virtual_time(parse_fairness_key(key)), ids[0], key)
-            for key, ids in candidates.items()
-            if key not in scan.order.heads
-        ]
+        ranks: list[tuple[int, float, str, str]] = []
+        for key, ids in candidates.items():
+            if key not in scan.order.heads:
+                parsed = PartitionKey.parse(key)
+                virtual_time = scan.queue.fairness.get_virtual_time(parsed.fairness_key or "")
+                ranks.append((-parsed.priority, virtual_time, ids[0], key))
         # An empty ID is the placeholder for the hot partition, whose runs have not been read yet.
         candidates = {partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()}
         first = [key for *_, key in nsmallest(READ_AHEAD_PARTITIONS, ranks) if free[key] > 1 or key == cursor.hot]
@@ -414,7 +416,7 @@ class PartitionClaimer:
             run.run_id
             for claim in claims
             if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
-            or (changes_order and parse_order_key(claim.partition_key))
+            or (changes_order and PartitionKey.parse(claim.partition_key).order_key)
             for run in (claim, *claim.followers)
         }
         self._sql.undo_claim(scan.connection, sorted(moved))
@@ -445,7 +447,7 @@ class PartitionClaimer:
         newer = self._versions.superseded(scan.connection, scan.owner, scan.request.queue, {job for _, job in stale})
         for worker in newer.values():
             partitions.adopt(worker.limits)
-        keys = {key for partition_key, job in stale if job in newer for key in parse_limit_keys(partition_key)}
+        keys = collect_limit_keys(partition_key for partition_key, job in stale if job in newer)
         if any(partitions.rule(key) is not None for key in keys - locked.limiters.keys()):
             raise LimitsAdopted
         return newer.keys()
@@ -455,7 +457,7 @@ class PartitionClaimer:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
         delay = self._pacing.cold_start_microseconds if time.monotonic() < self._warm_at else 0
         for partition_key, count in Counter(claim.partition_key for claim in claims).items():
-            for key in parse_limit_keys(partition_key):
+            for key in PartitionKey.parse(partition_key).limit_keys:
                 if key in locked.limiters:
                     locked.limiters[key].take(count, delay)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TypeAlias
 
-from actorjobs._jobs.partitions import SEPARATOR, upper_bound
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK
@@ -32,8 +32,8 @@ The ranges are read in order, and their bounds are exclusive.
 class PartitionCursor:
     """A round-robin scan over more partitions than one claim can read.
 
-    Partition keys sort by priority, which is their first character. Each scan starts
-    with the higher priorities and then resumes where the previous scan stopped.
+    Partition keys sort by priority. Each scan starts with the higher priorities and
+    then resumes where the previous scan stopped.
     """
 
     def __init__(self) -> None:
@@ -71,13 +71,14 @@ class PartitionCursor:
         The hot partition is included with an empty ID instead of its first run.
         """
         size = min((limit + 10) << self._misses, MAX_PARTITIONS)
-        ranges = [("", upper_bound("9"))]
+        end_of_all = PartitionKey.end_of_priority(0)
+        ranges = [("", end_of_all)]
         start = ""
         if self._position:
-            priority = self._position[0]
-            start = upper_bound(chr(ord(priority) - 1))
-            end = upper_bound(priority)
-            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, upper_bound("9"))]
+            priority = PartitionKey.parse(self._position).priority
+            start = PartitionKey.end_of_priority(priority + 1)
+            end = PartitionKey.end_of_priority(priority)
+            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, end_of_all)]
         if self.hot:
             ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
         partitions = read(ranges, size)
@@ -136,8 +137,8 @@ def _skip_exhausted(partition_key: str, capacity: Mapping[str, int]) -> str:
     These are the partitions whose keys match `partition_key` up to and including its
     first exhausted limit key.
     """
-    parts = partition_key.split(SEPARATOR)
-    for index, key in enumerate(parts[1:], 2):
-        if capacity.get(key, 1) == 0:
-            return SEPARATOR.join(parts[:index]) + " "
+    parsed = PartitionKey.parse(partition_key)
+    for key in parsed.limit_keys:
+        if capacity.get(key) == 0:
+            return parsed.end_of(key)
     return partition_key

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
-from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 
 MAX_FAIRNESS_KEYS = 10_000
 
@@ -20,7 +20,8 @@ class Capacity(NamedTuple):
     """The capacity of each limit key. Keys that are not listed are unlimited."""
 
     def for_partition(self, partition_key: str) -> int:
-        return min([self.total, *(self.keys[key] for key in parse_limit_keys(partition_key) if key in self.keys)])
+        limit_keys = PartitionKey.parse(partition_key).limit_keys
+        return min([self.total, *(self.keys[key] for key in limit_keys if key in self.keys)])
 
 
 class Choice(NamedTuple):
@@ -62,12 +63,11 @@ def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: F
     The highest priority goes first, then the least served fairness key, then the oldest
     run. A queue without `fair_by` has a single fairness key.
     """
-    waiting: dict[str, list[tuple[str, str, str]]] = {}
+    waiting: dict[str, list[tuple[int, str, str]]] = {}
     for partition_key, run_ids in candidates.items():
-        priority = partition_key[0]
-        waiting.setdefault(parse_fairness_key(partition_key), []).extend(
-            (priority, run_id, partition_key) for run_id in run_ids
-        )
+        parsed = PartitionKey.parse(partition_key)
+        runs = waiting.setdefault(parsed.fairness_key or "", [])
+        runs.extend((-parsed.priority, run_id, partition_key) for run_id in run_ids)
     for runs in waiting.values():
         runs.sort(reverse=True)
     heap = [
@@ -84,7 +84,7 @@ def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: F
     while heap and len(chosen) < capacity.total:
         _, time, fairness_key = heappop(heap)
         _, run_id, partition_key = waiting[fairness_key].pop()
-        keys = [key for key in parse_limit_keys(partition_key) if key in remaining]
+        keys = [key for key in PartitionKey.parse(partition_key).limit_keys if key in remaining]
         if all(remaining[key] > 0 for key in keys):
             chosen.append(run_id)
             for key in keys:

@@ -23,7 +23,7 @@ from sqlalchemy import Connection, TextClause, select
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL, select_keys_sql
@@ -106,7 +106,7 @@ class KeyLocks:
         (_, _, moment), *rows = connection.execute(self._count, values)
         running: Counter[str] = Counter()
         for partition_key, count, _ in rows:
-            for key in parse_limit_keys(partition_key):
+            for key in PartitionKey.parse(partition_key).limit_keys:
                 running[key] += count
         return running, self._context.clock.now() if dialect.binds_time else dialect.syntax.to_datetime(moment)
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, and_, or_, select
 
-from actorjobs._jobs.partitions import has_order_value, parse_order_key
+from actorjobs._jobs.partition_key import PartitionKey, has_order_value
 from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import is_holding
@@ -134,7 +134,7 @@ WHERE {syntax.in_ids} ORDER BY id {lock}"""
             definition = context.jobs.definitions.get(job)
             run_id = read_id(stored_id)
             run = queue, run_id, job, version, tenant, priority, payload
-            key = parse_order_key(compute_partition_key(context, run)) or ""
+            key = PartitionKey.parse(compute_partition_key(context, run)).order_key or ""
             if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
                 by_key.setdefault(key, []).append(run_id)
         return by_key

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partitions import PARKED, parse_order_key
+from actorjobs._jobs.partition_key import PARKED, PartitionKey
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -143,7 +143,9 @@ class HeadCheck:
     """The seconds until another claim may find more heads."""
 
     def allows(self, claim: Claim) -> bool:
-        return not parse_order_key(claim.partition_key) or self.heads.get(claim.partition_key) == claim.run_id
+        if not PartitionKey.parse(claim.partition_key).order_key:
+            return True
+        return self.heads.get(claim.partition_key) == claim.run_id
 
 
 @dataclass(slots=True)
@@ -179,7 +181,7 @@ class Ordering:
         partitions = {
             run_ids[0]: partition_key
             for partition_key, run_ids in candidates.items()
-            if (key := parse_order_key(partition_key)) and capacity.get(key, 1)
+            if (key := PartitionKey.parse(partition_key).order_key) and capacity.get(key, 1)
         }
         if not partitions:
             return result
@@ -208,7 +210,7 @@ class Ordering:
 
     def start(self, connection: Connection, claims: Sequence[Claim]) -> None:
         """Keep the claimed heads first until they finish, and unpark the next runs."""
-        run_ids = [claim.run_id for claim in claims if parse_order_key(claim.partition_key)]
+        run_ids = [claim.run_id for claim in claims if PartitionKey.parse(claim.partition_key).order_key]
         if run_ids:
             self._update(connection, run_ids, START_SQL)
             following = find_heads(self._syntax, connection, run_ids, {"ns": self._context.namespace}, following=True)
@@ -271,13 +273,13 @@ WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
         return self._update(connection, run_ids.difference(heads.values()), f"partition_key = {parked_key}")
 
     def _unpark(self, connection: Connection, runs: Collection[Head]) -> bool:
-        run_ids = [run.id for run in runs if run.partition_key.startswith(PARKED)]
+        run_ids = [run.id for run in runs if PartitionKey.parse(run.partition_key).is_parked]
         if not run_ids:
             return False
         syntax = self._syntax
         sql = f"SELECT id, partition_key FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
         rows = connection.execute(statement(syntax, sql), {"ids": syntax.pack_ids(run_ids)})
-        locked = [read_id(row[0]) for row in rows if row[1].startswith(PARKED)]
+        locked = [read_id(row[0]) for row in rows if PartitionKey.parse(row[1]).is_parked]
         return self._update(connection, locked, "partition_key = substr(partition_key, 2)")
 
     def _update(self, connection: Connection, run_ids: Collection[str], assignment: str) -> bool:

@@ -14,7 +14,8 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, delete, func, or_, select, text, update
 
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
-from actorjobs._jobs.partitions import Partitions, limit_name, parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey, limit_name, limit_value
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
@@ -232,8 +233,8 @@ def _count_by_key(
     for partition_key, count in connection.execute(
         select(runs.c.partition_key, func.count()).where(*conditions).group_by(runs.c.partition_key)
     ):
-        for key in parse_limit_keys(partition_key):
+        for key in PartitionKey.parse(partition_key).limit_keys:
             counts[key] += count
-            if "=" in key:
+            if limit_value(key) is not None:
                 counts[limit_name(key)] += count
     return counts

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, FromClause, case, func, select, tuple_, update
 
-from actorjobs._jobs.partitions import HOLDS
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import BLOCKED_UNTIL, RunState
 from actorjobs._store.schema.bulk import fetch_among, update_runs
@@ -115,7 +115,8 @@ class HoldHook:
         return [
             item
             for item in settlements
-            if item.decision.state is RunState.DEAD_LETTERED and HOLDS in item.claim.partition_key
+            if item.decision.state is RunState.DEAD_LETTERED
+            and PartitionKey.parse(item.claim.partition_key).holds_order
         ]
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:

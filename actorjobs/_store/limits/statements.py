@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partitions import PARKED, has_order_value, parse_order_key, upper_bound
+from actorjobs._jobs.partition_key import END_OF_PARKED, PARKED, SEPARATOR, PartitionKey, has_order_value
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -97,7 +97,8 @@ WITH turn AS MATERIALIZED (
     THEN set_config('actorjobs.has_locks', CASE WHEN coalesce({other_runs}) IS NOT NULL THEN 'no'
       WHEN (SELECT count(*) FROM ({lock_keys}) locked) = cardinality(:keys) THEN 'yes' ELSE 'no' END, true) IS NULL
     ELSE current_setting('actorjobs.has_locks') = 'yes' END AS has_locks),
-running AS MATERIALIZED (SELECT (string_to_array(partition_key, chr(31)))[2:] AS keys, count(*) AS runs {running}),
+running AS MATERIALIZED (
+  SELECT (string_to_array(partition_key, chr({separator})))[2:] AS keys, count(*) AS runs {running}),
 capacity AS MATERIALIZED (
   SELECT least(CAST(:most AS int), (
     SELECT min(CAST(value AS int) - (SELECT CAST(coalesce(sum(runs), 0) AS int) FROM running WHERE key = ANY(keys)))
@@ -241,6 +242,7 @@ LIMIT :most {skipping}"""
         self._claim_sole_partition = _CLAIM_SOLE_PARTITION.format(
             other_runs=_OTHER_RUNS.format(due=f"FROM {due} WHERE {in_queue} AND {WAITING_SQL} AND {claimable}"),
             lock_keys=select_keys_sql(syntax, "wait"),
+            separator=ord(SEPARATOR),
             running=RUNNING_LIMITED_SQL,
             first_runs=first_runs,
             start=start_sql(syntax, now),
@@ -344,7 +346,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         self, connection: Connection, where: Mapping[str, Any], after: str, limit: int
     ) -> dict[str, tuple[str, str]]:
         """Return up to `limit` parked partitions, each with the ID and job of one run."""
-        values = {**where, "each_after": after, "each_before": upper_bound(PARKED), "most": limit}
+        values = {**where, "each_after": after, "each_before": END_OF_PARKED, "most": limit}
         rows = self._fetch(connection, self._parked, values)
         return dict(sorted({row[0]: (read_id(row[1]), row[2]) for row in rows}.items())[:limit])
 
@@ -451,7 +453,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         ordered: dict[str, NewKeys] = {}
         without_value: dict[str, NewKeys] = {}
         for run_id, partition_key in partition_keys.items():
-            order_key = parse_order_key(partition_key)
+            order_key = PartitionKey.parse(partition_key).order_key
             if order_key is not None and has_order_value(order_key):
                 ordered[run_id] = NewKeys(partition_key=partition_key, order_key=order_key)
                 continue

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Select, func, or_, select, update
 
-from actorjobs._jobs.partitions import PARKED, parse_limit_keys, parse_order_key
+from actorjobs._jobs.partition_key import PARKED, PartitionKey, collect_limit_keys
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.keys import KeyLocks, load_limiters
@@ -45,11 +45,12 @@ class DepthStore(Repository):
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
         rows: list[Any] = [*connection.execute(plain), *connection.execute(due.where(runs.c.partition_key > ""))]
         counts: dict[str, int] = {row[0]: row[1] for row in rows}
-        capacity = self._read_capacity(connection, {key for partition in counts for key in parse_limit_keys(partition)})
+        capacity = self._read_capacity(connection, collect_limit_keys(counts))
         startable = 0
         for partition_key, count in counts.items():
-            keys = [key for key in parse_limit_keys(partition_key) if key in capacity]
-            allowed = min([1 if parse_order_key(partition_key) else count, *(capacity[key] for key in keys)])
+            parsed = PartitionKey.parse(partition_key)
+            keys = [key for key in parsed.limit_keys if key in capacity]
+            allowed = min([1 if parsed.order_key else count, *(capacity[key] for key in keys)])
             capacity.subtract(dict.fromkeys(keys, allowed))
             startable += allowed
         return startable

@@ -12,7 +12,8 @@ from functools import cache
 
 from sqlalchemy import TextClause
 
-from actorjobs._jobs.partitions import Partitions, parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, RUNNING_SQL, WAITING_SQL
@@ -165,7 +166,7 @@ class PartitionSnapshot:
             key
             for partitions in self.partitions.values()
             for partition_key in partitions
-            for key in parse_limit_keys(partition_key)
+            for key in PartitionKey.parse(partition_key).limit_keys
         }
 
     def available_in(self, limits: Partitions, now: int) -> dict[str, float]:
@@ -181,7 +182,7 @@ class PartitionSnapshot:
                 seconds[key] = math.inf if at is None else (at - now) / SECOND
         delays = {
             queue: min(
-                max((seconds[key] for key in parse_limit_keys(partition_key)), default=0.0)
+                max((seconds[key] for key in PartitionKey.parse(partition_key).limit_keys), default=0.0)
                 for partition_key in partitions
             )
             for queue, partitions in self.partitions.items()

@@ -24,7 +24,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._jobs.options.queue import MAX_CONCURRENCY
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.run import RunState
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text
 from actorjobs._store.limits.overrides import row_to_setting
@@ -147,7 +147,7 @@ class QueueStore(Repository):
                     snapshot.partitions[name].append(text)
                 case "working":
                     if seconds <= -RECENT_CLAIM_SECONDS:
-                        snapshot.running.update(dict.fromkeys(parse_limit_keys(name), number))
+                        snapshot.running.update(dict.fromkeys(PartitionKey.parse(name).limit_keys, number))
                 case "key":
                     snapshot.states[name] = text
                 case "paused" | "scaled":

@@ -16,7 +16,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
-from actorjobs._jobs.partitions import parse_order_key
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.run import BLOCKED_UNTIL, REQUEST_FORMAT, Envelope, ReceivedEnvelope
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
@@ -95,7 +95,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
         row["unique_digest"] = digest if unique.get("at") is None else digest_at(digest, unique, EPOCH)
     # Every run gets a number, because this process may not have the job's declaration.
     row["insert_seq"] = next(_insert_seq)
-    row["order_key"] = parse_order_key(envelope.partition_key)
+    row["order_key"] = PartitionKey.parse(envelope.partition_key).order_key
     row["order_rank"] = None if row["order_key"] is None else OrderRank.WAITING.value
     return row
 

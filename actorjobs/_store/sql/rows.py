@@ -24,7 +24,7 @@ from sqlalchemy import Boolean, Double, Integer, Table
 
 from actorjobs._codec import MAX_DEPTH, decode, decode_frames, encode, encode_error, error_group
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
-from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.journal import Entry, MessageState, StepKind, StepState
 from actorjobs._model.lifecycle import TERMINAL
@@ -388,7 +388,7 @@ def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = (), script: str 
         errors=tuple([attempt.error for attempt in finished_attempts if attempt.error is not None]),
         script=script,
         trace_id=parse_trace_id(row["root_traceparent"] or row["traceparent"]),
-        limits=parse_limit_keys(row["partition_key"]),
+        limits=PartitionKey.parse(row["partition_key"]).limit_keys,
         corruption="; ".join(corruption) or None,
     )
 

@@ -12,7 +12,8 @@ from pydantic import BaseModel, Field
 import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.options.limits import Limit, Rule
-from actorjobs._jobs.partitions import Partitions, limit_key, parse_limit_keys
+from actorjobs._jobs.partition_key import PartitionKey, limit_key
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._jobs.registry import Registry
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs.errors import InvalidOption
@@ -27,7 +28,7 @@ def make_partitions(*limits: Limit, **queue: Any) -> Partitions:
 
 def keys(partitions: Partitions, payload: Any = None, **fields: Any) -> tuple[str, ...]:
     envelope = aj.Envelope(job="of:job", queue="default", payload=payload or {}, **fields)
-    return parse_limit_keys(partitions.assign(envelope).partition_key)
+    return PartitionKey.parse(partitions.assign(envelope).partition_key).limit_keys
 
 
 async def async_key(payload: Any) -> str:
@@ -72,9 +73,9 @@ def test_none_is_unlimited_and_unusual_values_are_digested() -> None:
 
 def test_failing_key_function_in_a_worker_keeps_the_limit() -> None:
     partitions = make_partitions(aj.Concurrency(1, by=failing))
-    [key] = parse_limit_keys(
+    [key] = PartitionKey.parse(
         partitions.compute_key(aj.Envelope(job="of:job", queue="default", payload={}), strict=False)
-    )
+    ).limit_keys
     assert partitions.rule(key) == Rule(concurrency=1)
 
 

@@ -1,0 +1,209 @@
+"""The format of partition keys, and of the limit keys in them.
+
+The due runs of a queue that have the same priority, fairness key, and limit keys form a
+FIFO partition. A run stores all of these in one indexed column, so that a claim can
+skip a blocked partition with one index seek. For example,
+`5=acme|crm-api|customer_id=42` has these parts (`|` stands for `SEPARATOR`):
+
+- `5` encodes priority 4. It is stored as `9 - priority`, so higher priorities sort
+  first.
+- `acme` is the fairness key.
+- `crm-api` and `customer_id=42` are the limit keys.
+
+The column is empty if the run is not yet due or no limits apply to its queue.
+
+Only `PartitionKey` parses and builds this text. The public constants are for SQL
+statements, which must match the format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import orjson
+
+from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH
+from actorjobs._support.validation import normalize_name
+
+SEPARATOR: Final = "\x1f"
+HOLDS: Final = "\x02!"
+"""The part that follows the key of an `Ordered` limit with `on_dead_letter="hold"`."""
+_ORDERED: Final = "\x02"
+"""The part that follows the key of any other `Ordered` limit."""
+_CHUNK: Final = "*"
+"""The prefix that distinguishes the chunk key from the limit keys."""
+PARKED: Final = "~"
+"""The prefix that sorts a parked partition after all priorities."""
+_END: Final = "~"
+"""A character that sorts after a digit, `=`, and `SEPARATOR`.
+
+It is not the highest code point, because MySQL cannot list its sessions while a
+statement contains that.
+"""
+END_OF_PARKED: Final = PARKED + _END
+_MAX_LENGTH: Final = 500 - len(PARKED)
+"""The width of the `partition_key` column, less the room to park the run."""
+
+UNKNOWN: Final = "?"
+"""The value of a limit key whose `by=` function failed in a worker.
+
+All affected runs share this value, so the failure never silently disables a limit.
+"""
+
+
+class PartitionKey(NamedTuple):
+    """The parts of a run's `partition_key` column."""
+
+    priority: int = 0
+    fairness_key: str | None = None
+    """The run's `fair_by` value, or `None` without fair queueing."""
+    limit_keys: tuple[str, ...] = ()
+    ordered_by: str | None = None
+    """The member of `limit_keys` that belongs to an `Ordered` limit, if any."""
+    holds_order: bool = False
+    """Whether a dead letter blocks the later runs of `ordered_by`."""
+    chunk_key: str | None = None
+    """The key of the runs that may share a call, as `name=value`.
+
+    It consists of digests, so it exposes no payload field.
+    """
+    is_parked: bool = False
+    """Whether claims skip the run, because an earlier run of its order blocks it."""
+
+    @staticmethod
+    @lru_cache(4096)
+    def parse(text: str) -> PartitionKey:
+        """Parse the stored form. An unpartitioned run has no keys."""
+        head, *parts = text.removeprefix(PARKED).split(SEPARATOR)
+        rank, has_fairness_key, fairness_key = head.partition("=")
+        limit_keys: list[str] = []
+        ordered_by = None
+        chunk_key = None
+        for part in parts:
+            if part.startswith(_ORDERED) and limit_keys:
+                ordered_by = limit_keys[-1]
+            elif part.startswith(_CHUNK):
+                chunk_key = part.removeprefix(_CHUNK)
+            else:
+                limit_keys.append(part)
+        return PartitionKey(
+            priority=9 - int(rank) if rank.isdecimal() else 0,
+            fairness_key=fairness_key if has_fairness_key else None,
+            limit_keys=tuple(limit_keys),
+            ordered_by=ordered_by,
+            holds_order=HOLDS in parts,
+            chunk_key=chunk_key,
+            is_parked=text.startswith(PARKED),
+        )
+
+    def format(self) -> str:
+        """Return the stored form, with digests for values if it would not fit the column."""
+        parts = self._list_parts()
+        if len(SEPARATOR.join(parts)) > _MAX_LENGTH:
+            for index, part in enumerate(parts[1:], 1):
+                # The order key must be the same in every partition that has it.
+                if limit_value(part) is not None and part != self.ordered_by:
+                    parts[index] = limit_key(limit_name(part), digest_value(part))
+        prefix = PARKED if self.is_parked else ""
+        return prefix + SEPARATOR.join(parts)
+
+    def _list_parts(self) -> list[str]:
+        head = str(9 - self.priority)
+        if self.fairness_key is not None:
+            head += f"={self.fairness_key}"
+        parts = [head]
+        for key in self.limit_keys:
+            parts.append(key)
+            if key == self.ordered_by:
+                parts.append(HOLDS if self.holds_order else _ORDERED)
+        if self.chunk_key is not None:
+            parts.append(_CHUNK + self.chunk_key)
+        return parts
+
+    @property
+    def order_key(self) -> str | None:
+        """The run's `order_key` column: `ordered_by`, or `""` if its value is `None`."""
+        if self.ordered_by is not None and limit_value(self.ordered_by) == "":
+            return ""
+        return self.ordered_by
+
+    @property
+    def chunk_name(self) -> str | None:
+        """The name of `chunk_key`, which identifies the job and its `Chunk(by=)`."""
+        return None if self.chunk_key is None else limit_name(self.chunk_key)
+
+    def end_of(self, key: str) -> str:
+        """Return a bound past the partitions that equal this one up to a limit key."""
+        parts = self._list_parts()
+        prefix = SEPARATOR.join(parts[: parts.index(key, 1) + 1])
+        return prefix + chr(ord(SEPARATOR) + 1)
+
+    @staticmethod
+    def end_of_priority(priority: int) -> str:
+        """Return a bound past the partitions that have at least this priority."""
+        return chr(ord("9") - priority) + _END
+
+    def digest_layout(self) -> str:
+        """Return a digest of a key that has only names, for comparison between workers."""
+        parts = list(self.limit_keys)
+        if self.chunk_key is not None:
+            parts.append(_CHUNK + self.chunk_key)
+        if self.fairness_key is not None:
+            parts.append("=")
+        if self.ordered_by is not None:
+            parts += [self.ordered_by, HOLDS if self.holds_order else _ORDERED]
+        return digest_value(SEPARATOR.join(parts))
+
+
+def collect_limit_keys(partition_keys: Iterable[str]) -> set[str]:
+    """Return the limit keys of all these partitions."""
+    return {key for text in partition_keys for key in PartitionKey.parse(text).limit_keys}
+
+
+def limit_key(name: str, value: object) -> str:
+    """Build a limit key such as `tenant=acme`, hashing long or unprintable values."""
+    return f"{name}={format_value(value)}"
+
+
+def limit_name(key: str) -> str:
+    """Return the name of a limit key, such as `customer_id` for `customer_id=42`."""
+    return key.partition("=")[0]
+
+
+def limit_value(key: str) -> str | None:
+    """Return the value of a limit key, or `None` if the key is only a name.
+
+    The value is `""` for a run whose `by=` value is `None`.
+    """
+    _, has_value, value = key.partition("=")
+    return value if has_value else None
+
+
+def has_order_value(order_key: str) -> bool:
+    """Return `False` if the key's value is missing, as it is when a payload cannot be decrypted."""
+    return bool(order_key) and not order_key.endswith(f"={UNKNOWN}")
+
+
+def format_value(value: object) -> str:
+    """Format a value for a key, hashing it if it is empty, long, or unprintable."""
+    if value is None:
+        return ""
+    if isinstance(value, str):
+        text = normalize_name(value)
+    else:
+        text = orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
+    if text and len(text) <= MAX_VALUE_LENGTH and text.isprintable():
+        return text
+    return digest_value(text)
+
+
+def digest_value(text: str) -> str:
+    """Return the digest that replaces a long, unprintable, or secret value in a key."""
+    return "#" + sha256(text.encode()).hexdigest()[:16]
+
+
+def is_digest(value: str) -> bool:
+    return value.startswith("#")
