@@ -247,8 +247,8 @@ class _AgentRun:
         for name in (name for name in journal.entries if name.startswith(prefix)):
             if _LEGACY_STEP.match(name, len(prefix)):
                 journal.gate.reject(
-                    f"Step {name!r} was named by an earlier version of actorjobs, so the agent would repeat it. "
-                    "Finish the run with that version, or replay it if its tool calls are safe to repeat."
+                    f"Step {name!r} has a name that the agent does not recognize, so the agent would repeat it. "
+                    "Finish the run with the code that started it, or replay it if its tool calls are safe to repeat."
                 )
             if (match := _TOOL_STEP.match(name, len(prefix))) and journal.entries[name].state == StepState.DONE:
                 self.unreached[int(match[1])].add(name)

@@ -1,4 +1,4 @@
-"""Create the tables of release 0.1.0."""
+"""Create the initial tables."""
 
 # Alembic logs the docstring above. A released migration never changes, so this module
 # imports nothing from actorjobs. See docs/dev/compatibility.md.

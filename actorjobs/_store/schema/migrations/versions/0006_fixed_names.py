@@ -1,4 +1,4 @@
-"""Drop the column that linked the names of a job, and keep earlier releases from starting."""
+"""Drop the column that linked the names of a job, and raise the oldest compatible version."""
 
 import sqlalchemy as sa
 from alembic.operations import Operations
