@@ -1,4 +1,10 @@
-"""Import modules on first use, or all at once in a worker."""
+"""Import modules on first use, or all at once in a worker.
+
+A process imports only what it uses. A `Producer` never imports the store, aio-pika
+loads only with a broker URL, and the OpenTelemetry SDK only with an exporter or a
+metric reader. Workers and servers instead call `preload` before they fork or take work.
+`tests/runtime/test_imports.py` checks both rules.
+"""
 
 from __future__ import annotations
 

@@ -14,4 +14,26 @@ A run passes through the modules in this order:
 - `results` and `observers` pass it on to the application.
 
 Features attach through the protocols in `extensions`.
+
+These features implement them:
+
+- `Authorizer`: the policy, in `_runtime/authorization.py`.
+- `ClaimStrategy`: limits, in `_worker/limits.py`.
+- `Performer`: chunks, in `_worker/chunks.py`.
+- `ContextFactory`: batches, journals, streams, and logs, in `_worker/context.py`.
+- `Runner`: process isolation, in `_isolation/parent/runner.py`. The default is in
+  `invoke`.
+
+As a deliberate exception to this separation, the engine skips the notification for a
+run with dependencies, because the run is not due yet.
+
+Between a claim and its settlement, read through `Services.look_up`, which groups the
+reads of concurrent attempts. Such a read must not use the admin API's limiter, or
+return more rows for a run with more attempts. Only a run's journal and its stream are
+loaded in full. `tests/worker/test_lookups.py` checks every job option.
+
+Cancellation cannot stop a thread, so an attempt tracks each `def` handler and step as a
+`ThreadCall` (`_support/threads.py`) until the function returns. `attempt` decides
+whether the settlement waits for those calls, by the rules under "Code that keeps
+running" in docs/explanation/delivery.md.
 """

@@ -1,6 +1,13 @@
 """Run the handlers of jobs with `isolation=` in child processes.
 
-A child process can be killed without affecting other runs.
+A child process can be killed without affecting other runs. The worker sends it the
+whole `Claim` over a socket. The child validates the payload, calls the middleware and
+the handler, and returns the outcome. To stop the handler, the worker kills the child's
+process group.
+
+Children are forked from a fork server, because the worker itself has threads and
+connections. If the server finds a fork hazard, or a fork fails, the child is spawned
+instead.
 
 In the worker:
     parent.runner: The engine's runner for isolated jobs.

@@ -3,6 +3,9 @@
 A user's function, a `_FILE` variable, and Django's settings all become a `UrlSource`.
 The URL that it returns when a runtime opens selects the server. Each new connection
 then calls it again for the current credentials.
+
+The setting is a `RenewableUrl`, a string that carries its source, so pass it on
+unchanged.
 """
 
 from __future__ import annotations
