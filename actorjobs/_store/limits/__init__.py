@@ -1,6 +1,6 @@
 """Concurrency limits, rate limits, circuit breakers and fair queueing.
 
-Due runs are grouped into partitions (`_jobs/partitions.py`). All runs in a partition
+Due runs are grouped into partitions (`_jobs/partition_key.py`). All runs in a partition
 have the same priority, fairness key, and limit keys, so checking the first run is
 enough. A claim (`claims`) takes three steps, each for all partitions together:
 
