@@ -27,8 +27,8 @@ from sqlalchemy import func, select
 import actorjobs as aj
 from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._store.schema.tables import runs
-from benchmarks.features.batches import CHUNK, CONCURRENCY, SQLITE, new_store, wait_until_drained
 from benchmarks.harness.command import parse, positive_int
+from benchmarks.harness.embedded import CHUNK, CONCURRENCY, SQLITE, new_store, wait_until_drained
 from benchmarks.systems import MARIADB, POSTGRESQL
 
 KEYS = 10_000

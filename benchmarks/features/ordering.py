@@ -18,8 +18,8 @@ from statistics import median
 import actorjobs as aj
 from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._model.run import new_id
-from benchmarks.features.batches import CHUNK, CONCURRENCY, SQLITE, new_store
 from benchmarks.harness.command import parse, positive_int
+from benchmarks.harness.embedded import CHUNK, CONCURRENCY, SQLITE, new_store
 from benchmarks.systems import MARIADB, POSTGRESQL
 
 FREE_KEYS = 500

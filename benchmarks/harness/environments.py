@@ -36,7 +36,6 @@ ENVIRONMENTS = {
     "dramatiq": Environment(("dramatiq[rabbitmq]>=2.2.1,<2.3", "pika>=1.4.4,<1.5")),
     "taskiq": Environment(("taskiq>=0.13,<0.14", "taskiq-aio-pika>=0.6.1,<0.7", "aio-pika>=10.2,<11", _UVLOOP)),
     "faststream": Environment(("faststream[rabbit]>=0.7.8,<0.8", "aio-pika>=10.2,<11", _UVLOOP)),
-    "apscheduler": Environment(("apscheduler>=3.11,<4",)),
     "celery": Environment(("celery>=5.7,<5.8", "kombu>=5.7,<5.8")),
     "celery-redis": Environment(("celery[redis]>=5.7,<5.8", "kombu>=5.7,<5.8")),
     # celery-batches does not support Celery 5.7.
@@ -46,7 +45,6 @@ ENVIRONMENTS = {
     "procrastinate": Environment(("procrastinate>=3.10,<3.11", "psycopg[binary,pool]>=3.2,<4", _DJANGO, _UVLOOP)),
     "huey": Environment(("huey>=3.5,<3.6",)),
     "dbos": Environment(("dbos>=3.9,<4", "psycopg[binary]>=3.2,<4")),
-    "temporal": Environment(("temporalio>=1.38,<2",)),
     "saq": Environment(("saq[postgres]>=0.26.4,<0.27", "psycopg[binary,pool]>=3.2,<4", _UVLOOP)),
 }
 """The single source of every peer's version bounds."""

@@ -16,8 +16,8 @@ from typing import Any
 
 import actorjobs as aj
 from actorjobs._cli.worker.process import run_on_uvloop
-from benchmarks.features.batches import CHUNK, SQLITE, empty, new_store
 from benchmarks.harness.command import parse, positive_int
+from benchmarks.harness.embedded import CHUNK, SQLITE, empty, new_store
 from benchmarks.systems import MARIADB, POSTGRESQL
 
 CONCURRENCY = 50

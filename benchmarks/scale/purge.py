@@ -25,8 +25,8 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._cli.worker.process import run_on_uvloop
-from benchmarks.features.batches import new_store
 from benchmarks.harness.command import parse, positive_int
+from benchmarks.harness.embedded import new_store
 from benchmarks.harness.fixtures import fill
 from benchmarks.harness.plan import bare_environment
 from benchmarks.harness.rounds import print_line

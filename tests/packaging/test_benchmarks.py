@@ -20,7 +20,6 @@ from urllib.parse import urlsplit
 import pytest
 
 from benchmarks import peers
-from benchmarks.features.schedulers import COMMANDS
 from benchmarks.harness import handlers
 from benchmarks.harness.delay import delayed
 from benchmarks.harness.environments import ENVIRONMENTS, is_installed, missing_reason
@@ -338,13 +337,11 @@ def test_presets_cover_stores_and_brokers() -> None:
     }
     assert len(actorjobs_systems(2)) == len(actorjobs_systems(1))
     assert {system.environment for system in all_peers()} | {
-        *COMMANDS,
         "dbos",
-        "temporal",
         "huey",
         "celery-batches",
         "celery-redis",
-    } - {"actorjobs"} == set(ENVIRONMENTS)
+    } == set(ENVIRONMENTS)
     references = {system.reference for system in all_peers()}
     assert references == {system.name for system in reference_systems()}
 
