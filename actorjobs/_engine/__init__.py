@@ -6,7 +6,8 @@ A run passes through the modules in this order:
 - `fetcher` claims it.
 - `pool` assigns it to an actor.
 - `executor` performs one attempt.
-- `attempt` holds the state of that attempt.
+- `attempt` holds that attempt's claim and context, and builds its settlement.
+- `handler_call` starts the handler's task, and applies timeouts and cancellation.
 - `invoke` calls the handler.
 - `outcome` classifies the handler's error, if any.
 - `group_commit` records the settlement.

@@ -84,13 +84,13 @@ class Executor:
     @property
     def held_runs(self) -> set[str]:
         """The IDs of the runs that stay claimed only because their code has not stopped."""
-        return {run_id for run_id, attempt in self.running.items() if attempt.is_held}
+        return {run_id for run_id, attempt in self.running.items() if attempt.call.is_held}
 
     def find_stale_attempt(self, claim: Claim) -> RunningAttempt | None:
         """Return an earlier attempt of the claimed runs whose code has to stop first."""
         for run in (claim, *claim.followers):
             earlier = self.running.get(run.run_id)
-            if earlier is not None and earlier.blocks_takeover:
+            if earlier is not None and earlier.call.blocks_takeover:
                 return earlier
         return None
 
@@ -108,7 +108,7 @@ class Executor:
                 await self._fit_arguments(attempt, definition)
                 work = runner.run(attempt, definition)
             self.register(attempt)
-            result = await attempt.call(work, self.variables.copy())
+            result = await attempt.run(work, self.variables.copy())
             if isinstance(result, BaseException):
                 result = await self.classify(result, attempt, definition)
         except Exception as error:
@@ -165,7 +165,7 @@ class Executor:
         if runner.is_isolated:  # The child process validates the arguments, but has no store.
             await self._fit_arguments(attempt, definition)
         attempt.configure(definition, isolated=runner.is_isolated, on_lease_loss=self.on_lease_loss)
-        attempt.threads.is_exclusive = self.is_exclusive(claim)
+        attempt.call.threads.is_exclusive = self.is_exclusive(claim)
         attempt.ctx = await self.new_context(attempt, definition)
         return definition, runner
 
@@ -274,9 +274,10 @@ class Executor:
         """
         for attempt in list(self.running.values()):
             if reason is CancelReason.SHUTDOWN:
-                attempt.caller.release()
-            if attempt.ctx.cancel_reason is not None or reason is not CancelReason.LOST:
-                attempt.abandon()
+                attempt.call.stop_keeping_claim()
+            may_continue = reason is CancelReason.LOST and attempt.ctx.cancel_reason is None
+            if not may_continue:
+                attempt.call.end_grace()
 
 
 def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:

@@ -355,7 +355,7 @@ class Pool:
                 # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
                 stale.cancel(CancelReason.LOST)
                 with slot.loan:
-                    await stale.wait_finished()
+                    await stale.call.wait_done()
                 self._release(claim)  # The run may have been canceled or rescued again in the meantime.
                 return
             if claim.lost_attempts:

@@ -1,7 +1,8 @@
 """Perform the runs of a chunk in one call of their handler.
 
-Each member has an attempt of its own, with a context, a span, and a settlement. The call
-is one more attempt, which is never recorded. It owns the task and the timeout.
+Each member has an attempt of its own, with a context, a span, and a settlement. One more
+attempt, which is never recorded, stands for the whole chunk. The members share its
+`HandlerCall`, and therefore its task and its timeout.
 """
 
 from __future__ import annotations
@@ -44,21 +45,11 @@ WITHHELD = "The message was withheld, because it may quote other runs of the chu
 class _Member(RunningAttempt):
     """The attempt of one run, which forwards its cancellation to the shared call."""
 
-    shared: _Call | None = None
+    shared: _Chunk | None = None
     rejection: BaseException | None = None
     """The error that the handler passed to `complete_in` for this run."""
-
-    @property
-    def is_finished(self) -> bool:
-        return self.shared is None or self.shared.is_finished
-
-    @property
-    def caller(self) -> RunningAttempt:
-        return self.shared or self
-
-    @property
-    def coroutine(self) -> Any:
-        return self.shared and self.shared.coroutine
+    is_forced = False
+    """Whether the run's cancellation was forced."""
 
     @property
     def other_secrets(self) -> frozenset[str]:
@@ -83,9 +74,16 @@ class _Member(RunningAttempt):
                 return
         self.shared.cancel(reason)
 
-    def abandon(self) -> None:
-        if self.shared is not None:
-            self.shared.abandon()
+    def _force_cancel(self) -> None:
+        if self.shared is not None and not self.is_forced:  # Every poll repeats the request.
+            self.is_forced = True
+            # The other runs of a healthy call still need their keys.
+            if self.call.is_held or self.shared.is_forced:
+                self.call.stop_keeping_claim()
+        self.cancel(CancelReason.CANCELED)
+
+    def break_cycles(self) -> None:
+        """Leave the shared call intact, because the members are settled separately."""
 
     async def confirm(self, result: CallResult) -> CallResult:
         """Return the result of the handler's `complete_in`, if it called that method."""
@@ -105,8 +103,8 @@ class _Member(RunningAttempt):
         return confirmed
 
 
-class _Call(RunningAttempt):
-    """The call that the members share."""
+class _Chunk(RunningAttempt):
+    """The unrecorded attempt whose call the members share."""
 
     def join(self, members: Sequence[_Member], definition: Definition) -> None:
         self.members = self._members = members
@@ -114,11 +112,17 @@ class _Call(RunningAttempt):
         """The members that have not been canceled."""
         self._results: list[str | None] = []
         self._definition = definition
-        self.threads.is_exclusive = any(member.threads.is_exclusive for member in members)
+        self.call.threads.is_exclusive = any(member.call.threads.is_exclusive for member in members)
         for member in members:
             member.shared = self
+            member.call = self.call
             if len(members) > 1 and member.read_log is not None:
                 member.read_log = partial(member.read_own_log, member.read_log)
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether the cancellation of every member was forced."""
+        return all(member.is_forced for member in self._members)
 
     @cached_property
     def quotes(self) -> QuoteIndex:
@@ -147,13 +151,6 @@ class _Call(RunningAttempt):
         self.add_results(map(self._definition.encode_result, values.values()))
         if values:
             await complete_attempts(services, self._definition, list(values), tx, list(values.values()))
-
-    def cancel(self, reason: CancelReason) -> None:
-        is_first = self.ctx.cancel_reason is None
-        super().cancel(reason)
-        if is_first:
-            for member in self.members:
-                member.ctx.cancel_reason = self.ctx.cancel_reason
 
 
 class ChunkPerformer:
@@ -208,28 +205,28 @@ class ChunkPerformer:
         tracer = self._services.tracer
         first = members[0].claim
         span = tracer.chunk(first, [member.span for member in members if member.span]) if tracer.is_on else None
-        call = _Call(claim=first, slot=slot, span=span, claimed_at=clock.monotonic(), clock=clock)
+        chunk = _Chunk(claim=first, slot=slot, span=span, claimed_at=clock.monotonic(), clock=clock)
         runner = self._executor.select_runner(definition, slot)
-        call.configure(definition, isolated=runner.is_isolated, on_lease_loss=self._executor.on_lease_loss)
-        call.ctx = ChunkContext(
+        chunk.configure(definition, isolated=runner.is_isolated, on_lease_loss=self._executor.on_lease_loss)
+        chunk.ctx = ChunkContext(
             [member.ctx for member in members],
-            traceparent=call.traceparent,
-            complete_all=partial(call.complete_members, self._services),
+            traceparent=chunk.traceparent,
+            complete_all=partial(chunk.complete_members, self._services),
         )
-        call.join(members, definition)
+        chunk.join(members, definition)
         for member in excluded:  # These settle with the others, and would count as orphaned until then.
-            member.ctx = getattr(member, "ctx", call.ctx)
+            member.ctx = getattr(member, "ctx", chunk.ctx)
         for member in (*members, *excluded):
             self._executor.register(member)
-        work = runner.run(call, definition, Payloads(payloads.values()))
-        outcome = await call.call(work, self._executor.variables.copy())
+        work = runner.run(chunk, definition, Payloads(payloads.values()))
+        outcome = await chunk.run(work, self._executor.variables.copy())
         has_failed = isinstance(outcome, BaseException) or outcome.outcome is not Outcome.SUCCEEDED
         if span is not None:
             span.end_call(failed=has_failed)
-        return await self._conclude(call, members, outcome, definition, failed=has_failed)
+        return await self._conclude(chunk, members, outcome, definition, failed=has_failed)
 
     async def _conclude(
-        self, call: _Call, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
+        self, chunk: _Chunk, members: Sequence[_Member], outcome: CallResult, definition: Definition, *, failed: bool
     ) -> list[AttemptResult]:
         """Return each member's result, given the outcome of the call."""
         own = outcome.members if isinstance(outcome, AttemptResult) and outcome.members else [outcome] * len(members)
@@ -242,7 +239,7 @@ class ChunkPerformer:
                 return classify_internal_error(members[index].claim, internal)
 
         results = await classify_each(confirmed, classify)
-        call.add_results(result.value for result in results)
+        chunk.add_results(result.value for result in results)
         if len(members) == 1:
             return results
         # Any member may also have caused the rollback of a transaction.
@@ -258,7 +255,7 @@ class ChunkPerformer:
             logger.warning(
                 "A chunk of %s that starts with run %s failed: %s",
                 definition.name,
-                call.claim.run_id,
+                chunk.claim.run_id,
                 redacted.stack or redacted.message,
             )
         results = [_withhold(result, withheld) for result in results]

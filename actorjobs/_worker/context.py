@@ -221,7 +221,7 @@ class StoreBackend:
         text = codec.encode(dict(state))
         update: ProgressUpdate = (claim.fence, "checkpoint", text)
         while (outage := await self._try_save(update)) is not None:
-            if self.attempt.is_finished or self.attempt.ctx.cancel_reason is not None:
+            if self.attempt.call.is_done or self.attempt.ctx.cancel_reason is not None:
                 raise outage
             await self.shared.services.clock.sleep(RETRY_DELAY)
         if claim.lost_attempts:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.executor import Executor
+from actorjobs._engine.handler_call import HandlerCall
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RunState, describe_state
 from actorjobs._worker.recovery.heartbeat import OpenStore
@@ -32,12 +32,12 @@ class DeferredSettlements:
 
     def collect(self) -> None:
         """Start deferring the settlements of the current runs, if their code is still running."""
-        attempts = {run_id: attempt.caller for run_id, attempt in self._executor.running.items()}
+        calls = {run_id: attempt.call for run_id, attempt in self._executor.running.items()}
         settle = self._executor.settle
 
         def settle_or_defer(settlement: Settlement) -> asyncio.Future[RunState | None]:
-            attempt = attempts.get(settlement.claim.run_id)
-            if attempt is None or not _must_wait_for_exit(attempt):
+            call = calls.get(settlement.claim.run_id)
+            if call is None or not _must_wait_for_exit(call):
                 return settle(settlement)
             self.pending.append(settlement)
             deferred = asyncio.Future[RunState | None]()
@@ -66,5 +66,7 @@ class DeferredSettlements:
             logger.warning("Failed to release the remaining runs (%s). They will be rescued.", type(error).__name__)
 
 
-def _must_wait_for_exit(attempt: RunningAttempt) -> bool:
-    return attempt.is_executing if attempt.threads.is_exclusive else bool(attempt.threads.calls)
+def _must_wait_for_exit(call: HandlerCall) -> bool:
+    if call.threads.is_exclusive:
+        return call.is_executing
+    return bool(call.threads.calls)

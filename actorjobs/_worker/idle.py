@@ -6,6 +6,7 @@ import asyncio
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import GroupCommitWriter
+from actorjobs._engine.handler_call import Location
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.worker import Worker
 
@@ -73,7 +74,7 @@ class IdleCheck:
     @property
     def is_hung(self) -> bool:
         """Whether all runs in flight are waiting for code that should have stopped."""
-        hung = {run_id for run_id, attempt in self._worker.executor.running.items() if attempt.is_hung}
+        hung = {run_id for run_id, attempt in self._worker.executor.running.items() if attempt.call.is_hung}
         return bool(hung) and all(pool.load.claimed.keys() <= hung for pool in self._worker.pools)
 
     def recheck(self) -> bool:
@@ -139,7 +140,7 @@ class IdleCheck:
         running = [
             attempt
             for attempt in self._worker.executor.running.values()
-            if not (attempt.is_held or attempt in self._stalled)
+            if not (attempt.call.is_held or attempt in self._stalled)
         ]
         if any(map(_is_computing, running)):
             return BUSY_SECONDS
@@ -153,4 +154,6 @@ class IdleCheck:
 def _is_computing(attempt: RunningAttempt) -> bool:
     """Return `True` if the handler may be running in a thread or child process."""
     supervisor = attempt.supervisor
-    return not attempt.is_on_loop if supervisor is None else supervisor.has_busy_threads
+    if supervisor is not None:
+        return supervisor.has_busy_threads
+    return attempt.call.location is not Location.LOOP

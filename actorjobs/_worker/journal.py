@@ -120,7 +120,7 @@ class StoredJournal:
             idle_since = self._services.clock.monotonic() if self._busy else self._active_at
             remaining = idle_since + timeout + 2 * STAY_SECONDS - self._services.clock.monotonic()
             if remaining > 0:
-                self._attempt.call_later(max(remaining, 0.01), self._check_idle)
+                self._attempt.call.start_timer(max(remaining, 0.01), self._check_idle)
             else:
                 self._attempt.cancel(CancelReason.TIMEOUT)
 
@@ -212,7 +212,7 @@ class StoredJournal:
     def _on_expiry(self, expire: Callable[[], Expiry]) -> None:
         if self._attempt.ctx.cancel_reason is not None:
             self.interrupt(CancelReason.TIMEOUT)  # The attempt may be waiting for this step after a lost lease.
-        elif not self._attempt.is_finished and not self.journal.gate.is_interrupted:
+        elif not self._attempt.call.is_done and not self.journal.gate.is_interrupted:
             entry, result = expire()
             self._expiring[entry.name] = start_task(self._expire(entry, result))
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from actorjobs._brokers.notifier import RecordJob
-from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.executor import Executor
+from actorjobs._engine.handler_call import CANCEL_GRACE_SECONDS
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context

@@ -52,6 +52,7 @@ _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
         ("actorjobs/_engine/pool.py", "", PERFORM),
         ("actorjobs/_engine/executor.py", "", PERFORM),
         ("actorjobs/_engine/attempt.py", "", PERFORM),
+        ("actorjobs/_engine/handler_call.py", "", PERFORM),
         ("actorjobs/_engine/invoke.py", "", PERFORM),
         ("actorjobs/_worker/context.py", "", PERFORM),
         ("actorjobs/_engine/events.py", "", SETTLE),

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._engine import attempt
+from actorjobs._engine import handler_call
 from actorjobs._model.principal import acting_as, current_principal
 from actorjobs._worker import worker
 from tests.conftest import MakeRuntime
@@ -123,7 +123,7 @@ async def test_task_keeps_the_tenant_of_its_own_block(make_runtime: MakeRuntime)
 async def test_abandoned_thread_keeps_its_tenant_until_it_returns(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    monkeypatch.setattr(attempt, "CANCEL_GRACE_SECONDS", 0)
+    monkeypatch.setattr(handler_call, "CANCEL_GRACE_SECONDS", 0)
     copies.clear()
     may_return = threading.Event()
 

@@ -207,7 +207,7 @@ async def test_cancel_reaches_a_run_in_another_runtime(make_runtime: MakeRuntime
 async def test_a_handler_that_ignores_cancellation_loses_its_slot(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("actorjobs._engine.attempt.CANCEL_GRACE_SECONDS", 0.1)
+    monkeypatch.setattr("actorjobs._engine.handler_call.CANCEL_GRACE_SECONDS", 0.1)
     release = asyncio.Event()
 
     @aj.job("test:zombie", queue="one", timeout=0.05, retry=aj.Retry(attempts=1))

@@ -257,7 +257,7 @@ async def test_inline_timeout_frees_handler_locals(make_runtime: MakeRuntime, jo
 async def test_abandoned_handler_frees_locals_when_it_fails(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actorjobs._engine.attempt.CANCEL_GRACE_SECONDS", 0.05)
+    monkeypatch.setattr("actorjobs._engine.handler_call.CANCEL_GRACE_SECONDS", 0.05)
     release = asyncio.Event()
 
     @aj.job("memory:zombie", timeout=0.05, retry=aj.Retry(attempts=1))

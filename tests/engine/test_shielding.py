@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import attempt
+from actorjobs._engine import handler_call
 from actorjobs._runtime.inline import perform
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -60,7 +60,7 @@ async def test_a_shielded_scope_finishes_before_the_handler_is_canceled(make_run
 async def test_a_shield_ends_with_the_grace_period(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, in_worker: bool
 ) -> None:
-    for module in (attempt, perform):
+    for module in (handler_call, perform):
         monkeypatch.setattr(module, "CANCEL_GRACE_SECONDS", 0.05)
     job = shielded.options(timeout=0.05)
     async with make_runtime(shielded) as runtime:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import attempt, pool
+from actorjobs._engine import handler_call, pool
 from actorjobs._isolation.parent import actor, process
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
@@ -25,7 +25,7 @@ def event_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "events").touch()
     monkeypatch.setenv("ACTOR_EVENTS", str(tmp_path / "events"))
     monkeypatch.setattr(process, "CANCEL_TIMEOUT", 60)
-    monkeypatch.setattr(attempt, "CANCEL_GRACE_SECONDS", 90)
+    monkeypatch.setattr(handler_call, "CANCEL_GRACE_SECONDS", 90)
     monkeypatch.setattr(actor, "STOP_TIMEOUT", 60)
 
 

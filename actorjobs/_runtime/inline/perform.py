@@ -17,7 +17,7 @@ import orjson
 from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
-from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
+from actorjobs._engine.handler_call import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.chunks import ChunkContext, Payloads

@@ -23,7 +23,9 @@ def guard_task(lease: Lease, pools: Sequence[Pool], executor: Executor) -> Maint
 
     async def run() -> float:
         nonlocal phase
-        is_blocked = any(a.blocks_takeover and not a.survives_lease for a in executor.running.values())
+        is_blocked = any(
+            attempt.call.blocks_takeover and not attempt.survives_lease for attempt in executor.running.values()
+        )
         previous, phase = phase, lease.check(may_surrender=not is_blocked)
         if phase >= Phase.CANCELING:
             if previous < Phase.CANCELING and executor.running:

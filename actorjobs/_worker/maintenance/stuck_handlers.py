@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Any
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.handler_call import Location
 from actorjobs._engine.invoke import frames_in_thread
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
@@ -69,11 +70,12 @@ def _log_stuck(queue: str, attempts: Sequence[RunningAttempt]) -> None:
 
 
 def _format_stack(attempt: RunningAttempt) -> str:
-    if attempt.is_finished:
+    call = attempt.call
+    if call.task is None or call.is_done:  # A run that was excluded from its chunk has no task.
         return "(finished)"
-    if attempt.is_cancelable and not attempt.is_on_loop:
+    if call.location is Location.PROCESS:
         return "(in a child process)"
-    frames = frames_in_thread(attempt.ctx) or list(_walk_await_chain(attempt.coroutine))
+    frames = frames_in_thread(attempt.ctx) or list(_walk_await_chain(call.task.get_coro()))
     summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames[-STACK_FRAMES:])
     return "".join(summary.format())
 

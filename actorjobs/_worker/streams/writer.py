@@ -50,7 +50,7 @@ class StreamWriter:
         self._stream = await look_up(self._store.streams.load, self._attempt.claim.run_id)
 
     async def write(self, source: Source, text: str) -> None:
-        if self._is_closed or self._attempt.is_finished or self._attempt.is_completing:
+        if self._is_closed or self._attempt.call.is_done or self._attempt.is_completing:
             raise InvalidOption(
                 "write_stream() was called after complete_in() or after the handler had ended, so readers would miss "
                 "the value. Write it earlier."
