@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -42,12 +42,15 @@ class DispatchWait:
         An envelope leaves no trace of its run ID if it replaces a run or duplicates
         another envelope. Retention may delete a run that has already finished.
         """
-        views = shared_views(envelopes)
-        return all(map(self._is_traceable, views)) and (len(envelopes) == 1 or not any(map(has_exclusive_key, views)))
-
-    def _is_traceable(self, envelope: Envelope) -> bool:
-        retention = self.retention if envelope.retention is None else envelope.retention
-        return retention > self.timeout and (envelope.unique or {}).get("on_conflict") != "replace"
+        for envelope in shared_views(envelopes):
+            retention = self.retention if envelope.retention is None else envelope.retention
+            if retention <= self.timeout:
+                return False
+            if envelope.unique and envelope.unique.get("on_conflict") == "replace":
+                return False
+            if len(envelopes) > 1 and has_exclusive_key(envelope):
+                return False
+        return True
 
 
 class DispatchPipeline:
@@ -103,7 +106,8 @@ class DispatchPipeline:
 
             return await wrap_in_middleware(accept, middleware)(envelope)
         envelope = self._complete(envelope)
-        with services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
+        span = services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope])
+        with span as traced:
             if self._authorize and not is_replay:
                 await self._authorize(traced[0])
             [accepted] = await self._commit(traced, tx)
@@ -135,7 +139,8 @@ class DispatchPipeline:
         services = self._services
         if tx is not None:
             tx = resolve_transaction(tx)
-        commit = commit or partial(self._commit, tx=tx)
+        if commit is None:
+            commit = partial(self._commit, tx=tx)
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
         inspects_each = self._middleware or self._authorize or services.registry.partitions.has_any or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
@@ -150,9 +155,10 @@ class DispatchPipeline:
         ready: list[Envelope] = []
         for index, envelope in enumerate(envelopes):
             try:
-                ready.append(self._complete(check_envelope(envelope, self._services.registry)))
+                completed = self._complete(check_envelope(envelope, self._services.registry))
                 if self._authorize:
-                    await self._authorize(ready[-1])
+                    await self._authorize(completed)
+                ready.append(completed)
             except ActorJobsError as error:
                 raise type(error)(f"Envelope {index}: {error}") from None
         if not ready:
@@ -166,11 +172,7 @@ class DispatchPipeline:
 
         A single envelope shares a group commit with concurrent dispatches.
         """
-        with (
-            self._metrics.measure_dispatch(shared_views(envelopes))
-            if self._metrics
-            else nullcontext(list[Accepted]()) as results
-        ):
+        with self._measure(envelopes) as results:
             try:
                 if tx is None and self._wait is not None:
                     results.extend(await self._insert_with_wait(envelopes, self._wait))
@@ -179,6 +181,12 @@ class DispatchPipeline:
             except StoreUnavailable as error:
                 raise annotate_uncertain_dispatch(error) from error
         return results
+
+    def _measure(self, envelopes: Sequence[Envelope]) -> AbstractContextManager[list[Accepted]]:
+        """Measure a block as one dispatch. The block must fill the yielded list."""
+        if self._metrics is None:
+            return nullcontext([])
+        return self._metrics.measure_dispatch(shared_views(envelopes))
 
     async def _insert_with_wait(self, envelopes: Sequence[Envelope], wait: DispatchWait) -> Sequence[Accepted]:
         """Repeat the insert until the database is back or the timeout has passed.
@@ -201,11 +209,14 @@ class DispatchPipeline:
                 is_unsafe = may_have_committed and not wait.is_repeatable(envelopes)
                 if remaining <= 0 or is_unsafe or isinstance(error, StorePermissionDenied):
                     raise
-                await clock.sleep(min(DISPATCH_BACKOFF.after(failures, self._services.random.random), remaining))
+                backoff = DISPATCH_BACKOFF.after(failures, self._services.random.random)
+                await clock.sleep(min(backoff, remaining))
                 if self._writer.is_stopping:  # `NoRuntime` would hide that an earlier try may have committed.
                     raise
             else:
-                return mark_own_runs_new(results, envelopes) if may_have_committed else results
+                if may_have_committed:
+                    return mark_own_runs_new(results, envelopes)
+                return results
 
     async def _insert(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         if tx is None and len(envelopes) == 1:
@@ -236,7 +247,7 @@ class DispatchPipeline:
         completed = [self._complete(envelope) for envelope in envelopes]
         check_dependents(completed, self._services.registry.jobs, self._services.clock.now())
         with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
-            with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:
+            with self._measure(traced) as results:
                 results.extend(services.store.dispatches.insert_in(traced, tx))
             services.events.accepted_in(tx, list(zip(traced, results, strict=True)))
             if len(results) == 1 and results[0].existing:
@@ -272,7 +283,8 @@ def complete_envelope(envelope: Envelope, registry: Registry) -> Envelope:
     if envelope.queue not in registry.queue_names and envelope.job in registry.jobs:
         registry.check_queue(envelope.queue)
     if envelope.traceparent is None:  # The envelope was built by hand.
-        envelope = with_inherited_trace(envelope, inherited_fields().get("traceparent") or new_traceparent())
+        traceparent = inherited_fields().get("traceparent") or new_traceparent()
+        envelope = with_inherited_trace(envelope, traceparent)
     if envelope.tenant is None:
         warn_if_tenant_expired(envelope.job)
     return registry.complete(envelope)
@@ -313,11 +325,11 @@ class _MiddlewareBarrier:
             await self._all_arrived.wait()
             for task in tasks:
                 if task.done():
-                    task.result()
-            indices = sorted(self._parked)
-            results = await accept_all([self._parked[index][0] for index in indices])
-            for index, result in zip(indices, results, strict=True):
-                self._parked[index][1].set_result(result)
+                    task.result()  # This raises a middleware's error.
+            parked = [self._parked[index] for index in sorted(self._parked)]
+            results = await accept_all([envelope for envelope, _ in parked])
+            for (_, future), result in zip(parked, results, strict=True):
+                future.set_result(result)
             return list(await asyncio.gather(*tasks))
         finally:
             for task in tasks:
@@ -329,7 +341,8 @@ class _MiddlewareBarrier:
             if index not in self._parked:
                 self._parked[index] = (envelope, asyncio.get_running_loop().create_future())
                 self._arrive(index)
-            return self._parked[index][1]
+            _, future = self._parked[index]
+            return future
 
         try:
             return await wrap_in_middleware(park, self._middleware)(envelope)

@@ -88,7 +88,8 @@ class Events:
         self._logged: set[str] = set()
         """The tracebacks that have already been logged."""
         # A line per attempt is opt-in, so an INFO level that the logger merely inherits does not count.
-        self._logs_attempts = attempt_logger.isEnabledFor(logging.INFO if attempt_logger.level else logging.DEBUG)
+        required_level = logging.INFO if attempt_logger.level else logging.DEBUG
+        self._logs_attempts = attempt_logger.isEnabledFor(required_level)
 
     def start(self) -> None:
         """Bind to the running event loop, on which commits with `tx=` are reported."""
@@ -113,11 +114,14 @@ class Events:
         """
         groups = defaultdict[tuple[str, float], list[NextAttempt]](list)
         for envelope, result in dispatches:
-            if not envelope.after and (result.replaced or not result.existing):
-                delay = envelope.delay or 0.0
-                if envelope.run_at is not None:  # This uses the local clock, so the notification may be early or late.
-                    delay = max(delay, (envelope.run_at - self._clock.now()).total_seconds())
-                groups[envelope.queue, delay].append(NextAttempt(envelope.queue, envelope.job, result.run_id, 1))
+            if envelope.after:  # The run is not due until its dependencies have finished.
+                continue
+            if result.existing and not result.replaced:
+                continue
+            delay = envelope.delay or 0.0
+            if envelope.run_at is not None:  # This uses the local clock, so the notification may be early or late.
+                delay = max(delay, (envelope.run_at - self._clock.now()).total_seconds())
+            groups[envelope.queue, delay].append(NextAttempt(envelope.queue, envelope.job, result.run_id, 1))
         for (queue, delay), attempts in groups.items():
             if is_notified:
                 self._notifier.wake(queue)
@@ -168,15 +172,16 @@ class Events:
         """
         claim = settlement.claim
         error = settlement.error
-        is_logged = error is not None and state is not None and _log_failure(settlement, error, state, self._logged)
+        is_logged = False
+        if error is not None and state is not None:
+            is_logged = _log_failure(settlement, error, state, self._logged)
         if self._logs_attempts and not is_logged:
             _log_attempt(settlement, state)
         if state in WAITING:
             # The store may have queued the run immediately, even though the decision included a delay.
             delay = 0.0 if state is RunState.QUEUED else settlement.decision.delay
-            self._notifier.notify(
-                claim.queue, [NextAttempt(claim.queue, claim.job, claim.run_id, claim.attempt + 1)], delay
-            )
+            next_attempt = NextAttempt(claim.queue, claim.job, claim.run_id, claim.attempt + 1)
+            self._notifier.notify(claim.queue, [next_attempt], delay)
         for call in self._calls["settled"]:
             call(settlement, state)
 
@@ -206,8 +211,10 @@ def _drop_none(detail: dict[str, Any]) -> dict[str, Any]:
 
 def _log_attempt(settlement: Settlement, state: RunState | None) -> None:
     summary = _describe_outcome(settlement)
-    if state is not RunState.SUCCEEDED:
-        summary += " (another worker owns the run)" if state is None else f" (the run {describe_state(state)})"
+    if state is None:
+        summary += " (another worker owns the run)"
+    elif state is not RunState.SUCCEEDED:
+        summary += f" (the run {describe_state(state)})"
     attempt_logger.handle(_build_record(attempt_logger, logging.INFO, settlement, summary))
 
 
@@ -240,7 +247,9 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logg
 
 
 def _describe_outcome(settlement: Settlement) -> str:
-    return settlement.outcome + ("" if settlement.seconds is None else f" after {settlement.seconds:.3f} s")
+    if settlement.seconds is None:
+        return settlement.outcome.value
+    return f"{settlement.outcome.value} after {settlement.seconds:.3f} s"
 
 
 def _build_record(target: logging.Logger, level: int, settlement: Settlement, summary: str) -> logging.LogRecord:

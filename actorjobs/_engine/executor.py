@@ -53,6 +53,15 @@ LARGE_PAYLOAD_LENGTH = 20_000
 """The payload length, in characters, at which redaction moves to a thread."""
 
 
+@dataclass(frozen=True, slots=True)
+class _UnstartedRun:
+    """A claimed run that is waiting to start. See `Executor.watch_cancellation`."""
+
+    claim: Claim
+    canceled: asyncio.Event
+    wakeup: asyncio.Event
+
+
 @dataclass(eq=False, repr=False)
 class Executor:
     """The executor that all pools in a process share."""
@@ -73,11 +82,10 @@ class Executor:
 
     def __post_init__(self) -> None:
         self._runner: Runner = InProcessRunner(self.services)
-        self._isolated_runner = self.isolated_runner or self._runner
         self._tracer = self.services.tracer if self.services.tracer.is_on else None
         self.variables = contextvars.copy_context()
         self._is_draining = False
-        self._unstarted: dict[str, tuple[Claim, asyncio.Event, asyncio.Event]] = {}
+        self._unstarted: dict[str, _UnstartedRun] = {}
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
 
@@ -104,7 +112,7 @@ class Executor:
             definition, runner = await self.prepare(attempt)
             try:
                 work = runner.run(attempt, definition)
-            except PayloadInvalid:
+            except PayloadInvalid:  # Another release may have dispatched the run with other parameters.
                 await self._fit_arguments(attempt, definition)
                 work = runner.run(attempt, definition)
             self.register(attempt)
@@ -120,7 +128,9 @@ class Executor:
         clock = self.services.clock
         claimed_at = clock.monotonic()
         claim = self._apply_definition(claim)
-        span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
+        span = None
+        if self._tracer is not None:
+            span = await self._start_span(self._tracer, claim, slot)
         return kind(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
 
     def _apply_definition(self, claim: Claim) -> Claim:
@@ -149,7 +159,10 @@ class Executor:
         return settlement
 
     def select_runner(self, definition: Definition, slot: Slot) -> Runner:
-        return self._isolated_runner if definition.isolation is not None or slot.is_isolated else self._runner
+        wants_isolation = definition.isolation is not None or slot.is_isolated
+        if wants_isolation and self.isolated_runner is not None:
+            return self.isolated_runner
+        return self._runner
 
     async def prepare(self, attempt: RunningAttempt) -> tuple[Definition, Runner]:
         """Look up the job, select its runner, and build the attempt's context.
@@ -195,9 +208,12 @@ class Executor:
         slot = attempt.slot
         if slot.actor is not None and attempt.ctx.cancel_reason is not None:
             # A canceled handler may leave a response pending on its actor's connection, or still be using the actor.
-            slot.needs_restart |= slot.actor.restart_on_cancel or isinstance(error, IgnoredCancellation)
-        is_restart = isinstance(sole_error(error), RestartActor)
+            is_abandoned = isinstance(error, IgnoredCancellation)
+            if slot.actor.restart_on_cancel or is_abandoned:
+                slot.needs_restart = True
+
         internals = get_internals(attempt.ctx)
+        failing_for = attempt.now() - internals.failing_since(attempt.retrying_since)
         budget = RetryBudget(
             retry=definition.retry_for(claim),
             backoff_override=lambda failures, error: definition.backoff_override(
@@ -205,9 +221,11 @@ class Executor:
             ),
             random=self.services.random.random,
             failures=attempt.ctx.failures,
-            elapsed=(attempt.now() - internals.failing_since(attempt.retrying_since)).total_seconds(),
-            may_restart_actor=is_restart and await restart_actors(self.services, attempt),
+            elapsed=failing_for.total_seconds(),
         )
+        if isinstance(sole_error(error), RestartActor):
+            is_exempt = await restart_actors(self.services, attempt)
+            budget = replace(budget, may_restart_actor=is_exempt)
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
     async def redact(self, attempt: RunningAttempt, error: ErrorInfo) -> ErrorInfo:
@@ -222,7 +240,9 @@ class Executor:
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
             return Redactor(names, *contents, secrets=attempt.other_secrets).recorded_error(error)
 
-        return redact() if len(claim.payload) < LARGE_PAYLOAD_LENGTH else await asyncio.to_thread(redact)
+        if len(claim.payload) < LARGE_PAYLOAD_LENGTH:
+            return redact()
+        return await asyncio.to_thread(redact)
 
     async def _start_span(self, tracer: Tracer, claim: Claim, slot: Slot) -> AttemptSpan | None:
         try:
@@ -242,16 +262,16 @@ class Executor:
         if run_id in self.running:
             self.running[run_id].request_cancel(force=force)
         elif run_id in self._unstarted:
-            claim, canceled, wakeup = self._unstarted[run_id]
-            if force or not self.services.registry.jobs[claim.job].is_durable:  # A durable run must compensate.
-                canceled.set()
-                wakeup.set()
+            run = self._unstarted[run_id]
+            if force or not self.services.registry.jobs[run.claim.job].is_durable:  # A durable run must compensate.
+                run.canceled.set()
+                run.wakeup.set()
 
     @contextmanager
     def watch_cancellation(self, claim: Claim, wakeup: asyncio.Event) -> Generator[asyncio.Event]:
         """Yield an event that is set, along with `wakeup`, if an unstarted run is canceled."""
         canceled = asyncio.Event()
-        self._unstarted[claim.run_id] = claim, canceled, wakeup
+        self._unstarted[claim.run_id] = _UnstartedRun(claim, canceled, wakeup)
         try:
             yield canceled
         finally:

@@ -36,6 +36,13 @@ class ClaimStrategy(Protocol):
         """Claim up to `request.limit` runs with one or more calls to `send`."""
         ...
 
+    def is_main_request(self, request: ClaimRequest) -> bool:
+        """Return whether a request that was just sent covers the queue's usual runs.
+
+        A strategy may also send occasional checks for other runs.
+        """
+        ...
+
     def settled(self, claim: Claim) -> None:
         """Handle the settlement of a claim that this strategy returned."""
         ...

@@ -1,4 +1,18 @@
-"""Claim due runs for the free slots of a pool."""
+"""Claim due runs for the free slots of a pool.
+
+Each pool has one fetcher, which repeats three steps:
+
+1. Wait until the pool has free slots (`Load.free_slots`).
+2. Claim up to that many runs from the store, and pass them to the pool.
+3. If there were fewer runs than slots, wait for a notification or the next due time.
+
+A notification only ends the wait. Runs always come from the store, so a lost or duplicate
+notification cannot lose or duplicate a run.
+
+The invariant is that every claimed run reaches the pool or is released. Stopping therefore
+interrupts only the waits (`task.idle`), never a claim. A claim that fails may still have
+committed, so the next claim first releases any such *orphans*.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +62,7 @@ class Load:
         self.is_paused = False
         self.is_stopping = False
         """Whether the pool has stopped claiming runs in order to shut down."""
-        self.is_held = False
+        self.is_paused_for_candidate = False
         """Whether the pool has stopped claiming runs for a poison candidate."""
         self.is_claiming = False
         self.claimed: dict[str, int] = {}
@@ -90,11 +104,15 @@ class Load:
         """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
-            prefetch = actors if self.has_short_runs else 0
             if self.has_expensive_claims and self.average_seconds < DEEP_PREFETCH_THRESHOLD_SECONDS:
                 prefetch = 6 * actors
-            free = actors + prefetch - self.busy - max(self.settling - self.concurrency, 0)
-            if free > 0 and not (self.is_paused or self.is_held):
+            elif self.has_short_runs:
+                prefetch = actors
+            else:
+                prefetch = 0
+            excess_settlements = max(self.settling - self.concurrency, 0)
+            free = actors + prefetch - self.busy - excess_settlements
+            if free > 0 and not (self.is_paused or self.is_paused_for_candidate):
                 return free
             self.changed.clear()
             await self.changed.wait()
@@ -102,11 +120,7 @@ class Load:
 
 @dataclass(eq=False, repr=False)
 class Fetcher:
-    """The task that claims runs for a pool's free slots.
-
-    When a claim returns fewer runs than requested, the fetcher waits for a
-    notification.
-    """
+    """The task that claims runs for a pool's free slots."""
 
     services: Services
     queue: str
@@ -135,7 +149,9 @@ class Fetcher:
     @property
     def last_error(self) -> str | None:
         """The reason that claims are currently failing, or `None`."""
-        return None if self._log.last_error is None else f"Cannot claim runs: {self._log.last_error}"
+        if self._log.last_error is None:
+            return None
+        return f"Cannot claim runs: {self._log.last_error}"
 
     async def stop(self) -> None:
         """Stop claiming. Runs from a claim that is in flight still go to the pool."""
@@ -150,11 +166,15 @@ class Fetcher:
             self.is_deferred = False
             slots = await self.task.idle(self.load.free_slots)
             owner = self.owner()
-            result = None if owner is None else await self._claim(owner, slots)
-            if result is None:
-                delay = NO_LEASE_RETRY_DELAY if owner is None else CLAIM_RETRY_DELAY
-                await self.task.idle(partial(notifier.wait, self.queue, delay, is_drained=False))
+            if owner is None:
+                await self.task.idle(partial(notifier.wait, self.queue, NO_LEASE_RETRY_DELAY, is_drained=False))
                 continue
+
+            result = await self._claim(owner, slots)
+            if result is None:
+                await self.task.idle(partial(notifier.wait, self.queue, CLAIM_RETRY_DELAY, is_drained=False))
+                continue
+
             self.is_deferred = result.is_deferred
             self.start_runs(result.claims)
             if len(result.claims) < slots:
@@ -200,17 +220,25 @@ class Fetcher:
         self._may_have_orphans = False
 
     async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:
+        """Send one of the strategy's requests, or claim a poison candidate instead."""
         now = self.services.clock.monotonic()
         # Only an empty claim reports candidates, so a lasting backlog would starve them.
         if now >= self._check_candidates_at:
             self._check_candidates_at = math.inf
-            if (candidate := await self.candidates.claim(request, owner)) is not None:
-                self._check_candidates_at = now
+            candidate = await self.candidates.claim(request, owner)
+            if candidate is not None:
+                self._check_candidates_at = now  # There may be more candidates.
                 return candidate
+
         result = await self.claim_due((request, owner))
         if result.claims:
             self._check_candidates_at = min(self._check_candidates_at, now + CANDIDATE_CHECK_INTERVAL)
             return result
-        if request.partitioned == self.strategy.is_expensive:  # Not just a check for limited runs.
+
+        if self.strategy.is_main_request(request):  # The backlog has ended.
             self._check_candidates_at = math.inf
-        return (await self.candidates.claim(request, owner) if result.has_poison_candidates else None) or result
+        if result.has_poison_candidates:
+            candidate = await self.candidates.claim(request, owner)
+            if candidate is not None:
+                return candidate
+        return result

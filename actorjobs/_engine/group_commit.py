@@ -1,9 +1,17 @@
 """Group commit: write many dispatches, claims, or settlements in one transaction.
 
-The next group accumulates while the current group commits. There is no timer, so a lone
-item is written immediately. Each kind of write has its own groups, so that a dispatch
-that waits for a lock does not delay settlements. A settlement is retried until it
-succeeds. If the database rejects its result or error, that value is dropped.
+A commit costs much more than a row, so concurrent callers share one. Each caller queues an
+item and gets a future. A single task commits the queued items as a group, and the next
+group accumulates in the meantime. There is no timer, so a lone item is written
+immediately, and groups grow only under load.
+
+The invariant is that a caller gets its result only after the commit, and never fails
+because of another caller's item. A group that fails is bisected to find the bad items,
+unless the store is unavailable.
+
+Each kind of write has its own groups, so that a dispatch that waits for a lock does not
+delay settlements. A settlement is retried until it succeeds. If the database rejects its
+result or error, that value is dropped.
 
 Writes never block on a run that another transaction has locked. Such a write is retried
 with each later group, or after a growing delay if no group follows.
@@ -78,6 +86,7 @@ class GroupCommit(Generic[I, O]):
         """Items whose run was locked. They go first in the next group to keep order."""
         self._in_flight = 0
         self._retrying: list[_Entry[I, O]] = []
+        """Items for which `commit` returned `RetryItem`."""
         self._task: asyncio.Task[None] | None = None
         self._backoff: asyncio.TimerHandle | None = None
 
@@ -116,7 +125,8 @@ class GroupCommit(Generic[I, O]):
         while self._waiting:
             if self._backoff is not None:
                 self._backoff.cancel()
-            group = self._locked + [self._waiting.popleft() for _ in range(min(MAX_GROUP_SIZE, len(self._waiting)))]
+            size = min(MAX_GROUP_SIZE, len(self._waiting))
+            group = self._locked + [self._waiting.popleft() for _ in range(size)]
             self._locked = []
             self._in_flight = len(group)
             try:
@@ -124,28 +134,33 @@ class GroupCommit(Generic[I, O]):
             except BaseException:
                 self._waiting.extendleft(reversed(group))
                 raise
-            for entry, result in zip(group, results, strict=True):
-                _, future, queued_at = entry
-                if isinstance(result, RetryItem):
-                    if not self._retrying:
-                        loop.call_later(RETRY_DELAY, self.retry)
-                    self._retrying.append(entry)
-                elif isinstance(result, RowLocked) and time.monotonic() - queued_at < self.timeout:
-                    self._locked.append(entry)
-                elif future.done():
-                    continue
-                elif isinstance(result, RowLocked):
-                    future.set_exception(
-                        LockTimeout("The run is locked by another open transaction. Commit that transaction first.")
-                    )
-                elif isinstance(result, Exception):
-                    future.set_exception(result)
-                else:
-                    future.set_result(result)
+            self._resolve(group, results)
             self._in_flight = 0
             if self._locked:  # Back off for as long as the newest locked item has already waited.
-                waited = time.monotonic() - self._locked[-1][2]
+                _, _, queued_at = self._locked[-1]
+                waited = time.monotonic() - queued_at
                 self._backoff = loop.call_later(min(waited, RETRY_DELAY), self._end_backoff)
+
+    def _resolve(self, group: Sequence[_Entry[I, O]], results: Sequence[O | Exception]) -> None:
+        """Pass each result to its caller, or keep the item for a later group."""
+        for entry, result in zip(group, results, strict=True):
+            _, future, queued_at = entry
+            if isinstance(result, RetryItem):
+                if not self._retrying:
+                    asyncio.get_running_loop().call_later(RETRY_DELAY, self.retry)
+                self._retrying.append(entry)
+            elif isinstance(result, RowLocked) and time.monotonic() - queued_at < self.timeout:
+                self._locked.append(entry)
+            elif future.done():  # The caller was canceled.
+                continue
+            elif isinstance(result, RowLocked):
+                future.set_exception(
+                    LockTimeout("The run is locked by another open transaction. Commit that transaction first.")
+                )
+            elif isinstance(result, Exception):
+                future.set_exception(result)
+            else:
+                future.set_result(result)
 
     def retry(self) -> None:
         """Resend the items that have failed."""
@@ -177,15 +192,20 @@ async def commit_or_bisect(commit: Commit[I, O], items: Sequence[I]) -> Sequence
         if isinstance(error, StoreUnavailable) or len(items) == 1:
             return [error] * len(items)
     half = len(items) // 2
-    return [*await commit_or_bisect(commit, items[:half]), *await commit_or_bisect(commit, items[half:])]
+    first = await commit_or_bisect(commit, items[:half])
+    second = await commit_or_bisect(commit, items[half:])
+    return [*first, *second]
 
 
 def mark_own_runs_new(results: Sequence[O], envelopes: Sequence[Envelope]) -> Sequence[O | Accepted]:
     """Correct a retried insert, which reports the runs of an unconfirmed try as existing."""
-    return [
-        replace(result, existing=False) if isinstance(result, Accepted) and result.run_id == envelope.id else result
-        for result, envelope in zip(results, envelopes, strict=True)
-    ]
+    corrected: list[O | Accepted] = []
+    for result, envelope in zip(results, envelopes, strict=True):
+        if isinstance(result, Accepted) and result.run_id == envelope.id:
+            corrected.append(replace(result, existing=False))
+        else:
+            corrected.append(result)
+    return corrected
 
 
 def group_calls(store: Store, name: str, commit: Commit[I, O]) -> Callable[[I], Awaitable[O]]:
@@ -200,7 +220,9 @@ def group_calls(store: Store, name: str, commit: Commit[I, O]) -> Callable[[I], 
             raise result
         return result
 
-    return commit_one if store.is_external else GroupCommit(name, commit).put
+    if store.is_external:
+        return commit_one
+    return GroupCommit(name, commit).put
 
 
 class GroupedLookup:
@@ -291,7 +313,7 @@ class GroupCommitWriter:
 
     @property
     def is_idle(self) -> bool:
-        return not any(map(len, self._groups))
+        return all(len(group) == 0 for group in self._groups)
 
     @property
     def _groups(self) -> Sequence[GroupCommit[Any, Any]]:
@@ -311,8 +333,9 @@ class GroupCommitWriter:
         are grouped separately, so that they do not delay other claims.
         """
         request, _ = item
-        is_separate = request.partitioned or request.poison_candidates  # A limit key may be locked.
-        return (self._separate_claims[request.queue] if is_separate else self._claims).put(item)
+        if request.partitioned or request.poison_candidates:  # A limit key may be locked.
+            return self._separate_claims[request.queue].put(item)
+        return self._claims.put(item)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:
         """Queue a dispatch, and return a future that resolves after its commit.
@@ -322,7 +345,9 @@ class GroupCommitWriter:
         """
         if self.is_stopping:
             raise NoRuntime("The runtime is closing and no longer accepts dispatches.")
-        return (self._keyed if has_exclusive_key(envelope) else self._dispatches).put(envelope)
+        if has_exclusive_key(envelope):
+            return self._keyed.put(envelope)
+        return self._dispatches.put(envelope)
 
     async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         try:
@@ -350,24 +375,30 @@ class GroupCommitWriter:
         for result in results:
             if isinstance(result, StoreUnavailable):
                 result.may_have_committed |= first_error.may_have_committed
-        return mark_own_runs_new(results, envelopes) if first_error.may_have_committed else results
+        if first_error.may_have_committed:
+            return mark_own_runs_new(results, envelopes)
+        return results
 
     async def _accept_keyed(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
+        """Insert in the order of the idempotency keys, and return results in the original order."""
         order = sorted(range(len(envelopes)), key=lambda index: envelopes[index].idempotency_key or "")
-        results = dict(zip(order, await self._accept([envelopes[index] for index in order]), strict=True))
-        return [results[index] for index in range(len(envelopes))]
+        results = await self._accept([envelopes[index] for index in order])
+        by_index = dict(zip(order, results, strict=True))
+        return [by_index[index] for index in range(len(envelopes))]
 
     async def _claim(self, items: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimResult]:
-        owner = items[-1][1]  # A newer lease supersedes an older lease.
+        _, owner = items[-1]  # A newer lease supersedes an older lease.
         sent_at = self._clock.monotonic()
         results = await self._store.attempts.claim_due([request for request, _ in items], owner)
         if self._clock.monotonic() - sent_at <= self._slow_claim_seconds:
             return results
         # The response was so late that other workers may have rescued the runs.
         owned = {claim.fence for claim in await self._store.attempts.running(owner)}
-        return [
-            replace(result, claims=[claim for claim in result.claims if claim.fence in owned]) for result in results
-        ]
+        verified: list[ClaimResult] = []
+        for result in results:
+            claims = [claim for claim in result.claims if claim.fence in owned]
+            verified.append(replace(result, claims=claims))
+        return verified
 
     async def _settle(self, settlements: Sequence[Settlement]) -> Sequence[RunState | Exception | None]:
         try:

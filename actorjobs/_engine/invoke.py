@@ -59,9 +59,10 @@ class InProcessRunner:
     ) -> Coroutine[Any, Any, CallResult]:
         claim = attempt.claim
         decode = partial(definition.decode_payload, claim.payload, claim.constructor_args, version=claim.version)
+        bound = decode() if payloads is None else payloads
         return handle(
             definition,
-            payloads or decode(),
+            bound,
             claim.constructor_args,
             attempt.ctx,
             decode=decode,
@@ -100,7 +101,9 @@ async def handle(
         call = _with_middleware(call, ctx, middleware)
     try:
         with bind_handler(ctx, dispatcher):
-            return build_result(definition, await (call_with_hooks(call) if around_calls else call()), len(ctx.chunk))
+            if around_calls:
+                call = partial(call_with_hooks, call)
+            return build_result(definition, await call(), len(ctx.chunk))
     except BaseException as error:
         return error
 
@@ -112,7 +115,9 @@ def _invoke_repeatably(
     constructor_args: str | None,
     ctx: JobContext[Any],
 ) -> Any:
-    return definition.invoke(unused.pop() if unused else decode(), constructor_args, ctx)
+    """Use the payload in `unused` for the first call, and decode it again for later calls."""
+    bound = unused.pop() if unused else decode()
+    return definition.invoke(bound, constructor_args, ctx)
 
 
 def build_result(definition: Definition, value: Any, members: int = 0) -> CallResult:
@@ -122,8 +127,12 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
     the work. If the call has `members`, `value` holds a result or an error for each.
     """
     if members:
-        values = split_results(value, members)
-        results = [item if isinstance(item, BaseException) else build_result(definition, item) for item in values]
+        results: list[CallResult] = []
+        for item in split_results(value, members):
+            if isinstance(item, BaseException):
+                results.append(item)
+            else:
+                results.append(build_result(definition, item))
         return AttemptResult(outcome=Outcome.SUCCEEDED, members=results)
     try:
         return AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
@@ -139,8 +148,10 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
 
 
 async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
-    if test_thread := find_test_thread():
+    test_thread = find_test_thread()
+    if test_thread is not None:
         return await test_thread.call_sync(work)
+    # A local variable for the future or the error would form a reference cycle with the traceback.
     if isinstance(threads, Executor):
         return unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
     call: ThreadCall[tuple[Any, BaseException | None]] = ThreadCall()
@@ -165,8 +176,8 @@ def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
         frames = [frame for frame, _ in traceback.walk_stack(innermost)]
         for depth, frame in enumerate(frames):
             if frame.f_code is _capture_result.__code__:
-                called = frame.f_locals["work"].args[-1]
-                if ctx in (called, *called.chunk):
+                thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
+                if ctx in (thread_ctx, *thread_ctx.chunk):
                     return frames[:depth][::-1]
     return []
 

@@ -71,18 +71,25 @@ class Observers(Subscriber):
         self._publish("started", claim.run_id, claim, state=RunState.RUNNING, attempt=claim.attempt)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
+        if not self._listeners:
+            return
         claim = settlement.claim
-        error = settlement.error if self._listeners else None
+        event = "stale" if state is None else settlement.outcome.value
+        error_name = None
+        error_message = None
+        if settlement.error is not None:
+            error_name = settlement.error.name
+            # The run's secrets are already redacted. This also covers text such as `password=...`.
+            error_message = Redactor(frozenset()).text(settlement.error.message)
         self._publish(
-            "stale" if state is None else settlement.outcome.value,
+            event,
             claim.run_id,
             claim,
             state=state,
             attempt=claim.attempt,
             seconds=settlement.seconds,
-            error=None if error is None else error.name,
-            # The run's secrets are already redacted. This also covers text such as `password=...`.
-            error_message=None if error is None else Redactor(frozenset()).text(error.message),
+            error=error_name,
+            error_message=error_message,
         )
 
     def changed(self, change: Observation) -> None:
@@ -115,7 +122,8 @@ class _Listener:
         if self._abandoned_call is not None and not self._abandoned_call.done():
             self.dropped += 1
             return
-        self.dropped += len(self._waiting) == MAX_PENDING
+        if len(self._waiting) == MAX_PENDING:  # Appending drops the oldest observation.
+            self.dropped += 1
         self._waiting.append(observation)
         if self._task is None:
             # Use an empty context, so that the observer does not inherit the first event's tenant.
@@ -123,7 +131,10 @@ class _Listener:
 
     async def close(self) -> None:
         task = self._task
-        if task is not None and (await asyncio.wait({task}, timeout=CLOSE_SECONDS))[1]:
+        if task is None:
+            return
+        await asyncio.wait({task}, timeout=CLOSE_SECONDS)
+        if not task.done():
             task.cancel()
             await asyncio.wait({task})  # This takes at most `CANCEL_TIMEOUT` seconds.
 
@@ -154,7 +165,8 @@ class _Listener:
     async def _wait_for(self, awaitable: Awaitable[None], observation: Observation) -> None:
         call = start_task(capture_result(partial(call_with_hooks, lambda: awaitable)), name=f"observer {self._name}")
         try:
-            is_late = bool((await asyncio.wait({call}, timeout=CALL_TIMEOUT))[1])
+            await asyncio.wait({call}, timeout=CALL_TIMEOUT)
+            is_late = not call.done()
         finally:  # This also runs if the listener is closed during the wait.
             if not call.done():
                 await self._cancel(call)

@@ -65,8 +65,9 @@ class RetryBudget:
         failures = self.failures + 1
         if not self.retry.allows(error):
             return failed(error, outcome)
-        override = self.backoff_override(failures, error)
-        delay = self.retry.delay(failures, error, self.random) if override is None else override
+        delay = self.backoff_override(failures, error)
+        if delay is None:
+            delay = self.retry.delay(failures, error, self.random)
         return self.retry_in(delay, error, outcome)
 
     def retry_in(self, delay: float, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
@@ -146,16 +147,19 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
     The reason determines the outcome. Any error that the handler raised while it was
     stopping is recorded too.
     """
-    handler_error = None if isinstance(error, asyncio.CancelledError | AttemptCanceled) else error
-    error_info = None if handler_error is None else truncate_error(handler_error)
+    error_info = None
+    if not isinstance(error, asyncio.CancelledError | AttemptCanceled):
+        error_info = truncate_error(error)
     match reason:
         case CancelReason.CANCELED:
             return AttemptResult(outcome=Outcome.CANCELED, error=error_info)
         case CancelReason.SHUTDOWN | CancelReason.SUSPENDED:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info)
         case CancelReason.LOST:
-            lost = LeaseLost("The worker could not renew its lease, so it canceled the attempt and released the run.")
-            return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info or truncate_error(lost))
+            if error_info is None:
+                message = "The worker could not renew its lease, so it canceled the attempt and released the run."
+                error_info = truncate_error(LeaseLost(message))
+            return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info)
         case CancelReason.TIMEOUT:
             return budget.after(to_timeout(error), Outcome.TIMED_OUT)
 
@@ -163,4 +167,6 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
 def _unwrap_flow_control(error: BaseException) -> BaseException:
     """Unwrap a flow control exception that is alone in an exception group."""
     inner = sole_error(error)
-    return inner if isinstance(inner, FlowControl | RestartActor | WorkerIncompatible) else error
+    if isinstance(inner, FlowControl | RestartActor | WorkerIncompatible):
+        return inner
+    return error

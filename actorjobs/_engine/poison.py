@@ -1,8 +1,17 @@
 """Perform poison candidates alone, so that a crash has only one possible cause.
 
-A poison candidate is a run that has lost its worker at least twice. The process that
-claims one stops claiming and lets its other runs finish first. Claiming before the wait
-means that only one worker in the fleet pauses for each candidate.
+A poison candidate is a run that has lost its worker at least twice. It may be crashing
+its workers, or it may only have been running next to the run that is. Ordinary claims skip
+candidates, which take this path instead:
+
+1. `claim` takes one candidate, and pauses the claims of every pool in the process.
+2. `isolate` waits for the other runs to finish, and the pool then starts the candidate.
+3. `ended` resumes the claims, and admits the next candidate after `TURN_SECONDS`.
+
+The invariant is that a process isolates at most one candidate at a time. Claiming before
+the wait means that only one worker in the fleet pauses for each candidate. Isolation is
+best effort, because a long run must not stall the worker (see `ISOLATION_SECONDS`).
+`_model/poison.py` decides when a candidate is dead-lettered.
 """
 
 from __future__ import annotations
@@ -34,7 +43,7 @@ class PoolLoad(Protocol):
     """The part of a pool's `Load` that isolation reads and controls."""
 
     is_claiming: bool
-    is_held: bool
+    is_paused_for_candidate: bool
     changed: asyncio.Event
 
     @property
@@ -77,7 +86,7 @@ class PoisonCandidates:
             if previous is None or previous.outcome in (Outcome.LOST, Outcome.INTERRUPTED):
                 self._candidate = result.claims[0].run_id
                 logger.warning("Run %s keeps losing its worker. Pausing claims to perform it alone.", self._candidate)
-                self._hold_claims(True)
+                self._set_paused(True)
             else:  # It has since snoozed or failed without a crash, so more such runs may start alongside it.
                 self.wake()
             return result
@@ -92,7 +101,9 @@ class PoisonCandidates:
             return
         started_at = self.clock.monotonic()
         while is_valid() and not self._is_alone:
-            remaining = ISOLATION_SECONDS - max([self.clock.monotonic() - started_at, *self.durations()])
+            waited = self.clock.monotonic() - started_at
+            longest = max([waited, *self.durations()])
+            remaining = ISOLATION_SECONDS - longest
             if remaining < 0.001:  # A rounding error must not start another timer.
                 break
             self.changed.clear()
@@ -106,7 +117,7 @@ class PoisonCandidates:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._hold_claims(False)
+        self._set_paused(False)
 
     def ended(self, claim: Claim) -> None:
         """Handle a settled run. After a candidate, resume claiming, then admit the next."""
@@ -121,11 +132,13 @@ class PoisonCandidates:
 
     @property
     def _is_alone(self) -> bool:
-        return sum(load.in_flight + load.is_claiming for load in self.loads) <= 1
+        runs = sum(load.in_flight for load in self.loads)
+        pending_claims = sum(load.is_claiming for load in self.loads)
+        return runs + pending_claims <= 1
 
-    def _hold_claims(self, is_held: bool) -> None:
+    def _set_paused(self, paused: bool) -> None:
         for load in self.loads:
-            load.is_held = is_held
+            load.is_paused_for_candidate = paused
             load.changed.set()
 
 
@@ -135,9 +148,14 @@ async def record_progress(store: Store, attempt: RunningAttempt, source: str, *,
     A checkpoint can return to its initial value, if the handler starts over every time.
     """
     claim = attempt.claim
-    attempt.advanced = attempt.advanced | {source} if is_new else attempt.advanced - {source}
-    is_reset = attempt.advanced and is_reset_by_progress(claim.lost_attempts, claim.forgiven_losses)
-    losses = 0 if is_reset else claim.lost_attempts
+    if is_new:
+        attempt.advanced |= {source}
+    else:
+        attempt.advanced -= {source}
+
+    losses = claim.lost_attempts
+    if attempt.advanced and is_reset_by_progress(claim.lost_attempts, claim.forgiven_losses):
+        losses = 0
     if losses != attempt.counters.lost_attempts:
         with suppress(StoreUnavailable):  # The next progress tries again.
             await store.attempts.set_losses(claim, losses)

@@ -1,7 +1,16 @@
 """The actor pool that serves a queue.
 
-A fetcher claims runs for the pool's free actors, and each actor performs one run at a
-time.
+The fetcher puts claims in the pool's *mailbox*. Each actor takes one claim at a time,
+performs it, and submits its settlement. The actor then takes the next claim without
+waiting for the commit.
+
+Concurrency is limited by the number of actors. A handler that waits for other runs lends
+out its slot (see `SlotLoan`), and the pool has one more actor for the duration of the loan.
+
+The invariant is that every claim leaves through `_settled` exactly once, whether it is
+performed, released without starting, or dropped by a canceled actor. Until then, `Load`
+counts it first as `busy` and then as `settling`. The fetcher derives the free slots from
+these counters, and a graceful shutdown waits for both to reach zero.
 """
 
 from __future__ import annotations
@@ -129,8 +138,10 @@ class PoolActor:
 
     async def _work(self) -> None:
         while True:
-            # `retire` may interrupt a start, because a connection can be slow to open.
-            actor = None if self.make is None else await self.task.idle(partial(self._start_actor, self.make))
+            actor = None
+            if self.make is not None:
+                # `retire` may interrupt a start, because a connection can be slow to open.
+                actor = await self.task.idle(partial(self._start_actor, self.make))
             slot = Slot(self.name, actor, self.isolated)
             self.load.ready += 1
             self.load.changed.set()
@@ -228,7 +239,7 @@ class Pool:
             candidates=self.candidates,
             owner=self.owner,
         )
-        self._claims: asyncio.Queue[Claim] = asyncio.Queue()
+        self._mailbox: asyncio.Queue[Claim] = asyncio.Queue()
         self._mailbox_timer: Timer | None = None
         self._runs_taken = 0
         """The total number of runs that actors have taken."""
@@ -242,18 +253,23 @@ class Pool:
         self._actors = [self._new_actor(index) for index in range(self.options.concurrency)]
 
     def _new_actor(self, index: int) -> PoolActor:
+        make: ActorFactory | None = None
+        if self.make_actor is not None:
+            make = partial(self._create_app_actor, self.make_actor, index)
+        predecessors: list[PoolActor] = []
         # The actor for a lent slot must not wait, because its predecessor may be the lender.
-        is_regular = index < self.load.concurrency
+        if index < self.load.concurrency:
+            predecessors = [actor for actor in self._retired if actor.index == index]
         return PoolActor(
             name=f"{self.queue}/{next(self._numbers)}",
             index=index,
-            claims=self._claims,
+            claims=self._mailbox,
             perform=self._perform,
             release=self._requeue,
             load=self.load,
-            make=None if self.make_actor is None else partial(self._create_app_actor, self.make_actor, index),
+            make=make,
             isolated=self.options.isolation is not None,
-            predecessors=[actor for actor in self._retired if actor.index == index and is_regular],
+            predecessors=predecessors,
             start_error=self._start_error,
             clock=self._clock,
         )
@@ -292,7 +308,7 @@ class Pool:
             concurrency=self.load.concurrency,
             busy=min(self.load.busy, self.load.concurrency),
             settling=self.load.settling,
-            mailbox=self._claims.qsize(),
+            mailbox=self._mailbox.qsize(),
             performed=self.load.settled,
             failed=self.load.failed,
             is_paused=self.load.is_paused,
@@ -333,13 +349,13 @@ class Pool:
             claimed[claim.run_id] = claim.attempt
             for follower in claim.followers:
                 claimed[follower.run_id] = follower.attempt
-            self._claims.put_nowait(claim)
+            self._mailbox.put_nowait(claim)
         if self._mailbox_timer is None and self.load.busy > self.load.concurrency:
             self._schedule_mailbox_check()
 
     def _requeue(self, claim: Claim) -> None:
         """Return a claim to the mailbox. It is released if no actor takes it soon."""
-        self._claims.put_nowait(claim)
+        self._mailbox.put_nowait(claim)
         if self._mailbox_timer is None:
             self._schedule_mailbox_check()
 
@@ -351,7 +367,8 @@ class Pool:
             if self.owner() != claim.owner:  # The process may have been paused since the claim.
                 self._release(claim)
                 return
-            if (stale := self.executor.find_stale_attempt(claim)) is not None:
+            stale = self.executor.find_stale_attempt(claim)
+            if stale is not None:
                 # The run was rescued from this worker. The new claim keeps it from starting anywhere else.
                 stale.cancel(CancelReason.LOST)
                 with slot.loan:
@@ -365,8 +382,12 @@ class Pool:
                     return
                 claim = started
             performer = self.performers.get(claim.job)
-            settlements = await performer(claim, slot) if performer else (await self.executor.perform(claim, slot),)
-        except BaseException:
+            settlements: Sequence[Settlement]
+            if performer is None:
+                settlements = [await self.executor.perform(claim, slot)]
+            else:
+                settlements = await performer(claim, slot)
+        except BaseException:  # There is nothing to record, so the runs will be rescued.
             self.load.busy -= 1
             for run in (claim, *claim.followers):
                 self.load.settling += 1
@@ -376,7 +397,8 @@ class Pool:
             if slot.loan.waiters:
                 self._lend(-1)
             slot.loan.is_finished = True
-        self.load.average_seconds += 0.1 * (self._clock.monotonic() - started_at - self.load.average_seconds)
+        seconds = self._clock.monotonic() - started_at
+        self.load.average_seconds += 0.1 * (seconds - self.load.average_seconds)
         if slot.restarts_pool and self.fetcher.task.is_running:
             self._replace_other_actors(slot.name)
         self._settle(settlements)
@@ -390,7 +412,10 @@ class Pool:
         taken_at = self._clock.monotonic()
         with self.executor.watch_cancellation(claim, self.candidates.changed) as canceled, suppress(StoreUnavailable):
             await self.candidates.isolate(claim, is_valid)
-            if is_valid() and await self.services.store.attempts.record_start(claim) and is_valid():
+            if not is_valid():
+                return None
+            is_recorded = await self.services.store.attempts.record_start(claim)
+            if is_recorded and is_valid():
                 # The attempt's deadline and clock count from `claimed_at`.
                 waited = timedelta(seconds=self._clock.monotonic() - taken_at)
                 return replace(claim, claimed_at=claim.claimed_at + waited)
@@ -417,7 +442,8 @@ class Pool:
         self.load.changed.set()
         for settlement in settlements:
             self.load.settling += 1
-            self.load.failed += settlement.error is not None
+            if settlement.error is not None:
+                self.load.failed += 1
             self.executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
 
     def _settled(self, claim: Claim, settled: asyncio.Future[RunState | None] | None = None) -> None:
@@ -444,7 +470,7 @@ class Pool:
     def _check_mailbox(self, runs_taken: int) -> None:
         """Release the waiting runs if no actor has taken a run since the last check."""
         self._mailbox_timer = None
-        if self._claims.empty():
+        if self._mailbox.empty():
             return
         if self._runs_taken > runs_taken:
             self._schedule_mailbox_check()
@@ -454,8 +480,8 @@ class Pool:
 
     def release_unstarted(self) -> None:
         """Release the runs that no actor has taken yet."""
-        while not self._claims.empty():
-            self._release(self._claims.get_nowait())
+        while not self._mailbox.empty():
+            self._release(self._mailbox.get_nowait())
 
     def _release(self, claim: Claim) -> None:
         self._settle([release_claim(run) for run in (claim, *claim.followers)])
@@ -464,13 +490,15 @@ class Pool:
         """Apply the operator's settings for the queue, falling back to the defaults."""
         self.load.is_paused = settings is not None and settings.is_paused
         if self.fetcher.task.is_running:
-            scaled = None if settings is None else settings.concurrency
-            self._scale(self.options.concurrency if scaled is None else scaled)
+            if settings is None or settings.concurrency is None:
+                self._scale(self.options.concurrency)
+            else:
+                self._scale(settings.concurrency)
         self.load.changed.set()
 
     def _lend(self, slots: int) -> None:
         self.load.lent += slots
-        if self.load.is_held:  # The handler is waiting for a run that this process may have to perform.
+        if self.load.is_paused_for_candidate:  # This process may have to perform the run that the handler awaits.
             self.candidates.resume_claims()
         if self.fetcher.task.is_running:
             self._scale(self.load.concurrency)

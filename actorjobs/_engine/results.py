@@ -11,7 +11,7 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store.store import Store
-from actorjobs._support.clock import Clock
+from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._tasks import Background, wait_for_event
 from actorjobs.errors import NoRuntime, StoreUnavailable
@@ -66,16 +66,19 @@ class Results(Subscriber):
         waiting = self._waiting.setdefault(run_id, set())
         waiting.add(future)
         now = time.monotonic()
-        self._schedule_poll(run_id, now if since is None else since, now)
-        # The loop's timer covers a virtual clock that never advances.
-        timers = (
-            [] if timeout is None else [source.call_later(timeout, future.cancel) for source in (self._clock, loop)]
-        )
+        if since is None:
+            since = now
+        self._schedule_poll(run_id, since, now)
+        timers: list[Timer] = []
+        if timeout is not None:
+            timers.append(self._clock.call_later(timeout, future.cancel))
+            timers.append(loop.call_later(timeout, future.cancel))  # A virtual clock may never advance.
         try:
             await asyncio.wait({future})
-            if not future.cancelled():
-                future.result()  # This raises if the runtime was closed.
-            return not future.cancelled()
+            if future.cancelled():
+                return False
+            future.result()  # This raises if the runtime was closed.
+            return True
         finally:
             for timer in timers:
                 timer.cancel()
@@ -99,9 +102,10 @@ class Results(Subscriber):
         """Stop polling, and fail every pending wait with `NoRuntime`."""
         self._is_closed = True
         await self._polling.stop()
-        for future in [future for waiting in self._waiting.values() for future in waiting]:
-            if not future.done():
-                future.set_exception(_closed_error())
+        for waiting in self._waiting.values():
+            for future in waiting:
+                if not future.done():
+                    future.set_exception(_closed_error())
 
     def _schedule_poll(self, run_id: str, since: float, now: float) -> None:
         poll = self._polls.setdefault(next_poll_time(since, now), {})
@@ -118,15 +122,24 @@ class Results(Subscriber):
                 continue
             first = min(self._polls)
             delay = first - time.monotonic()
-            if delay <= 0 or not await wait_for_event(self._has_new_poll, delay):
-                await self._poll_due(max(first, time.monotonic()))
+            if delay > 0 and await wait_for_event(self._has_new_poll, delay):
+                continue  # The new poll may be due sooner.
+            await self._poll_due(max(first, time.monotonic()))
 
     async def _poll_due(self, until: float) -> None:
-        polls = [self._polls.pop(at) for at in list(self._polls) if at <= until]
-        waits = [(run_id, since) for poll in polls for run_id, since in poll.items() if run_id in self._waiting]
+        due_times = [at for at in self._polls if at <= until]
+        waits: list[tuple[str, float]] = []
+        for at in due_times:
+            for run_id, since in self._polls.pop(at).items():
+                if run_id in self._waiting:
+                    waits.append((run_id, since))
+        if not waits:
+            return
+
+        run_ids = list(dict.fromkeys(run_id for run_id, _ in waits))
         try:
             with suppress(StoreUnavailable):
-                for run_id in await self._find_finished(list(dict(waits))) if waits else ():
+                for run_id in await self._find_finished(run_ids):
                     self._wake(run_id)
         finally:
             now = time.monotonic()
@@ -139,7 +152,12 @@ class Results(Subscriber):
         states = await self._store.runs.states(run_ids)
         scheduled = [run_id for run_id in run_ids if states.get(run_id) is RunState.SCHEDULED]
         blocked = await self._store.dependencies.find_failed(scheduled) if scheduled else ()
-        return [run_id for run_id in run_ids if states.get(run_id) in (None, *TERMINAL) or run_id in blocked]
+        finished: list[str] = []
+        for run_id in run_ids:
+            state = states.get(run_id)
+            if state is None or state in TERMINAL or run_id in blocked:
+                finished.append(run_id)
+        return finished
 
 
 def _closed_error() -> NoRuntime:

@@ -1,4 +1,9 @@
-"""The `Runtime`, which ties an application's jobs to a store, a broker, and actor pools."""
+"""The `Runtime`, which ties an application's jobs to a store, a broker, and actor pools.
+
+A runtime holds the configuration. Opening it creates a `RuntimeSession` (`session.py`),
+which owns the connections and tasks, and which most methods here delegate to. Closing
+discards the session, so the runtime can be opened again.
+"""
 
 from __future__ import annotations
 
@@ -214,7 +219,9 @@ class Runtime(DispatchMixin, Dispatcher):
         check_list("middleware", middleware)
         check_list("dispatch_middleware", dispatch_middleware)
         check_list("observers", observers)
-        check_mapping("queues", {} if queues is None else queues)
+        if queues is None:
+            queues = {}
+        check_mapping("queues", queues)
         if context is not None:
             check_context(context)
         check_schedules(schedules)
@@ -223,7 +230,7 @@ class Runtime(DispatchMixin, Dispatcher):
                 "Expected encryption to be a Keys instance, such as Keys(new_key, old_key), "
                 f"got {describe(encryption)}."
             )
-        self._registry = Registry(queues or {}, defaults)
+        self._registry = Registry(queues, defaults)
         self._registry.add(jobs)
         hooks = Hooks(
             middleware=tuple(middleware), dispatch_middleware=tuple(dispatch_middleware), observers=tuple(observers)
@@ -242,15 +249,16 @@ class Runtime(DispatchMixin, Dispatcher):
             encryption=encryption,
             keep_logs=parse_keep_logs(keep_logs),
         )
-        self._opened: RuntimeSession | None = None
-        self._closing: RuntimeSession | None = None
-        self._loop_thread: int | None = None
+        self._opened: RuntimeSession | None = None  # Set from the start of opening until `close` is called.
+        self._closing: RuntimeSession | None = None  # The same session, while `close` is running.
+        self._loop_thread: int | None = None  # Set once the session has connected.
         self._opener = RetryingOpener()
         _runtimes.add(self)
 
     def _reset_after_fork(self) -> None:
         """Mark the runtime as closed after a fork, so that the child can reopen it."""
-        if session := self._opened or self._closing:
+        session = self._opened or self._closing
+        if session is not None:
             _inherited_sessions.append(session)
             self._opened = None
             self._closing = None
@@ -424,7 +432,8 @@ class Runtime(DispatchMixin, Dispatcher):
             yield self
             return
         preload(*CLIENT_MODULES)  # An import on first use would block a server's requests.
-        async with self._opener.open(self, self.open if embed else self._connect, self.close):
+        connect: Callable[[], Awaitable[Any]] = self.open if embed else self._connect
+        async with self._opener.open(self, connect, self.close):
             yield self
 
     async def _connect(self) -> RuntimeSession:
@@ -476,7 +485,8 @@ class Runtime(DispatchMixin, Dispatcher):
         if isinstance(job, Envelope):
             check_envelope(job, self._registry)
         request = build_request(job, *args, **kwargs)
-        return request.build_handle(await self._accept(request.envelope, tx=request.tx), self._handle_source)
+        accepted = await self._accept(request.envelope, tx=request.tx)
+        return request.build_handle(accepted, self._handle_source)
 
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
@@ -512,7 +522,9 @@ class Runtime(DispatchMixin, Dispatcher):
         sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
         accepted = await self._accept_many(sequence, tx=tx)
         source = self._handle_source
-        decoders = {job: self._registry.decoder(job) for job in {envelope.job for envelope in shared_views(sequence)}}
+        views = shared_views(sequence)
+        jobs = {envelope.job for envelope in views}
+        decoders = {job: self._registry.decoder(job) for job in jobs}
         return [
             RunHandle(
                 result.run_id,
@@ -521,7 +533,7 @@ class Runtime(DispatchMixin, Dispatcher):
                 dispatcher=source,
                 existing=result.existing,
             )
-            for result, envelope in zip(accepted, shared_views(sequence), strict=True)
+            for result, envelope in zip(accepted, views, strict=True)
         ]
 
     def batch(
@@ -591,20 +603,27 @@ class Runtime(DispatchMixin, Dispatcher):
 
     def _find_parent(self) -> Dispatcher | None:
         """Return the worker's dispatcher if this is a child process's unopened copy of its runtime."""
-        parent = find_override() if self._opened is None and is_child() else None
+        if self._opened is not None or not is_child():
+            return None
+        parent = find_override()
         if parent is None or isinstance(parent, Runtime) or not self.job_names:
             return None
-        return parent if all(map(parent._has_job, self.job_names)) else None
+        if all(parent._has_job(job) for job in self.job_names):
+            return parent
+        return None
 
     async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Run an envelope through dispatch middleware and the policy, and store it."""
-        if self._opened is None and (parent := self._find_parent()):
-            return await parent._accept(envelope, tx=tx)
+        if self._opened is None:
+            parent = self._find_parent()
+            if parent is not None:
+                return await parent._accept(envelope, tx=tx)
         return await self._client.pipeline.accept(with_step_key(envelope), tx)
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically."""
-        if parent := self._find_parent():
+        parent = self._find_parent()
+        if parent is not None:
             return await parent._accept_many(envelopes, tx=tx)
         return await self._client.pipeline.accept_many(with_step_keys(envelopes), tx)
 
@@ -717,7 +736,10 @@ class Runtime(DispatchMixin, Dispatcher):
         session = self._session
         if self._loop_thread is None:
             return {"runtime": "The runtime is still starting."}
-        return dict(session.broker.health) | ({} if session.worker is None else session.worker.status.health)
+        health = dict(session.broker.health)
+        if session.worker is not None:
+            health.update(session.worker.status.health)
+        return health
 
     @property
     def is_idle(self) -> bool:
@@ -780,9 +802,8 @@ class Runtime(DispatchMixin, Dispatcher):
         await self._options.guard.require("read")
         rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
-            await self._session.admin.audit_writer.record_start(
-                "decrypt" if decrypt else "rotate keys", "the stored values of this namespace"
-            )
+            action = "decrypt" if decrypt else "rotate keys"
+            await self._session.admin.audit_writer.record_start(action, "the stored values of this namespace")
         return await rotator.rotate()
 
     async def diagnose(self, *, repair: bool = False) -> list[Finding]:
@@ -819,18 +840,24 @@ class Runtime(DispatchMixin, Dispatcher):
             The statistics of each pool, by queue name. Empty for a client.
         """
         worker = self._session.worker
-        return {} if worker is None else {pool.queue: pool.statistics() for pool in worker.pools}
+        if worker is None:
+            return {}
+        return {pool.queue: pool.statistics() for pool in worker.pools}
 
     def __repr__(self) -> str:
-        state = "closed"
-        if self._opened is not None:
-            state = "client" if self._opened.worker is None else "open"
+        if self._opened is None:
+            state = "closed"
+        elif self._opened.worker is None:
+            state = "client"
+        else:
+            state = "open"
         return f"<Runtime {state}, {plural(len(self._registry.names), 'job')}, queues {sorted(self._registry.queues)}>"
 
     @property
     def _handle_source(self) -> Dispatcher:
         """The dispatcher that has the runs that this runtime accepts for the calling code."""
-        return self._find_parent() or self
+        parent = self._find_parent()
+        return self if parent is None else parent
 
     @property
     def _client(self) -> Client:

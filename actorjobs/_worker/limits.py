@@ -44,6 +44,11 @@ class LimitAwareStrategy:
             self._next_check = self._clock.monotonic() + CHECK_INTERVAL
         return await send(replace(request, jobs=self._unlimited_jobs))
 
+    def is_main_request(self, request: ClaimRequest) -> bool:
+        if self.is_expensive:
+            return request.partitioned
+        return not request.partitioned
+
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
         if claim.partition_key:
