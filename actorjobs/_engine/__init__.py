@@ -34,7 +34,7 @@ return more rows for a run with more attempts. Only a run's journal and its stre
 loaded in full. `tests/worker/test_lookups.py` checks every job option.
 
 Cancellation cannot stop a thread, so an attempt tracks each `def` handler and step as a
-`ThreadCall` (`_support/threads.py`) until the function returns. `attempt` decides
+`ThreadCall` (`_support/threads.py`) until the function returns. `handler_call` decides
 whether the settlement waits for those calls, by the rules under "Code that keeps
 running" in docs/explanation/delivery.md.
 """
