@@ -37,7 +37,6 @@ from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunFilter, RunState, new_id
-from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
@@ -370,7 +369,7 @@ class Batches:
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):
-                await self._runs.cancel(run_id, reason=CascadeReason(dependent_reason))
+                await self._runs._cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
                 await self.cancel(child_id, reason=reason)
             for group_id in (batch_id, f"then:{batch_id}"):

@@ -47,7 +47,6 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
@@ -376,8 +375,7 @@ class Runs:
             PolicyDenied: The policy denies the `cancel` action on the run or on one of
                 its children. Nothing is canceled.
         """
-        if not isinstance(reason, CascadeReason):  # The store needs its type.
-            reason = check_string(reason, "reason")
+        reason = check_string(reason, "reason")
         before = await self._store.runs.get(run_id)
         await self._guard.require_on("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
@@ -394,11 +392,24 @@ class Runs:
             await self._audit.record_done("cancel", target, runs=count, reason=reason, tenant=before.tenant)
         return run if isinstance(run, Run) else await self._store.runs.get(run_id)
 
+    async def _cancel_dependent(self, run_id: str, dependency_id: str, reason: str) -> None:
+        """Cancel a run along with its dependency, so that a retry of the dependency restores it."""
+        await self._guard.require_on("cancel", await self._store.runs.get(run_id))
+        await self._cancel([run_id], reason, force=False, single=True, canceled_with=dependency_id)
+
     async def _cancel(
-        self, run_ids: Sequence[str], reason: str | None, *, force: bool, single: bool = False
+        self,
+        run_ids: Sequence[str],
+        reason: str | None,
+        *,
+        force: bool,
+        single: bool = False,
+        canceled_with: str | None = None,
     ) -> Mapping[str, Run | RunSummary]:
         """Cancel runs, and return those that have changed, by ID."""
-        changed = await self._store.runs.cancel_many(run_ids, reason, principal_name(), force=force, single=single)
+        changed = await self._store.runs.cancel_many(
+            run_ids, reason, principal_name(), force=force, single=single, canceled_with=canceled_with
+        )
         for run in changed.values():
             event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
             self._events.run_changed(event, run, reason=reason, by=principal_name(), force=force or None)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 import orjson
 
-from actorjobs._model.lifecycle import RESULT_REJECTED
+from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
 from actorjobs._support.validation import normalize_name, normalize_tenant, set_fields
 
@@ -347,7 +347,7 @@ def with_outcome(entry: Entry, run: Mapping[Any, Any], cause: str | None) -> Ent
     if run["state"] != RunState.SUCCEEDED:
         message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {cause}" if cause else ".")
         error = {"name": "RunFailed", "message": message}
-    elif run["reason"] == RESULT_REJECTED:
+    elif is_result_rejected(run["state"], run["reason"]):
         message = f"Run {run['id']} succeeded, but its result could not be stored. See its error."
         error = {"name": "ResultInvalid", "message": message}
     else:

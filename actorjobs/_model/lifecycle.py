@@ -60,6 +60,15 @@ RESULT_REJECTED = "result rejected"
 """The `reason` of a run that succeeded but whose result could not be stored."""
 
 
+def is_result_rejected(state: str, reason: str | None) -> bool:
+    """Return `True` if a run succeeded, but its result could not be stored.
+
+    The `reason` of a succeeded run is a code that only its settlement sets. In other
+    states, it can be an operator's text.
+    """
+    return reason == RESULT_REJECTED and state == RunState.SUCCEEDED
+
+
 def advance(state: RunState, transition: Transition) -> RunState:
     """Return the state that follows `transition`.
 

@@ -19,7 +19,7 @@ from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
-from actorjobs._model.lifecycle import REOPENABLE, RESULT_REJECTED, TERMINAL, WAITING
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, is_result_rejected
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     Accepted,
@@ -284,7 +284,10 @@ class MemoryRuns:
         if due.run.expires_at is not None and due.run.expires_at <= datetime.now(UTC):
             return "a run that expires before it starts"
         for after in due.envelope.after:
-            if after.input_fields is not None and self._follow(after.id).run.reason == RESULT_REJECTED:
+            if after.input_fields is None:
+                continue
+            source = self._follow(after.id).run
+            if is_result_rejected(source.state, source.reason):
                 return "continuing a chain after an invalid result"
         return None
 

@@ -37,6 +37,7 @@ ALLOWED = {
     "_store/schema/migrations/versions/0005_root_traceparent.py": {"sqlite", "postgresql"},
     "_store/schema/migrations/versions/0006_fixed_names.py": {"postgresql", "mysql", "mariadb"},
     "_store/schema/migrations/versions/0009_unique_keys.py": {"mysql", "mariadb"},
+    "_store/schema/migrations/versions/0010_cancellation_causes.py": {"sqlite", "postgresql"},
     # A released migration is frozen, so it cannot import the backends.
     "_store/schema/migrations/versions/0001_core.py": {"mariadb", "mysql", "postgresql", "sqlite"},
     "_store/schema/migrations/versions/0003_operator_actions.py": {"mariadb", "mysql", "postgresql", "sqlite"},

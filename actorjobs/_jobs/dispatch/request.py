@@ -35,7 +35,7 @@ from actorjobs._jobs.options.unique import unique_digest, with_optional_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
 from actorjobs._model.journal import RunKey
-from actorjobs._model.lifecycle import RESULT_REJECTED
+from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import (
     Accepted,
     Envelope,
@@ -286,7 +286,7 @@ def _unpickle_handle(id: str, job: str, decode: Callable[[Any], Any], existing: 
 
 def check_result_stored(run: Run) -> None:
     """Raise `ResultInvalid` if the run succeeded with a result that could not be stored."""
-    if run.state is RunState.SUCCEEDED and run.reason == RESULT_REJECTED:
+    if is_result_rejected(run.state, run.reason):
         cause = f": {run.errors[-1].message}" if run.errors else "."
         raise ResultInvalid(f"Run {run.id} succeeded, but its result could not be stored{cause}")
 

@@ -370,6 +370,7 @@ class RunStore(Repository):
         *,
         force: bool = False,
         single: bool = False,
+        canceled_with: str | None = None,
     ) -> Mapping[str, Run | RunSummary]:
         """Cancel runs in one transaction.
 
@@ -380,7 +381,7 @@ class RunStore(Repository):
         query = select(*runs.c[changes.CANCEL_COLUMNS]).where(runs.c.namespace == self._context.namespace)
         rows = lock_rows(connection, query, run_ids)
         now = self._context.now(connection)
-        changed = changes.cancel(connection, rows, now, reason, by, force=force)
+        changed = changes.cancel(connection, rows, now, reason, by, force=force, canceled_with=canceled_with)
         in_full = self._reread(connection, run_ids, [row for row in changed if single or row["state"] not in TERMINAL])
         return {row["id"]: row_to_summary(row) for row in changed} | {run.id: run for run in in_full if run}
 

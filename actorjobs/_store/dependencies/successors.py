@@ -39,7 +39,7 @@ _KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniquenes
 _newer = runs.alias("newer_runs")
 _CANCELED_DEPENDENTS = (
     select_dependents(runs.c.state == RunState.CANCELED.value)
-    .add_columns(*runs.c["attempt", "state", "reason", "finished_at", "cancel_forced_at"])
+    .add_columns(*runs.c["attempt", "state", "finished_at", "canceled_with"])
     .outerjoin(_newer, _newer.c.id == runs.c.replayed_as)
     .where(_newer.c.id.is_(None))
     .order_by("depth")
@@ -136,7 +136,16 @@ def reopened_values(now: datetime) -> dict[str, Any]:
 
     The run keeps its remaining attempts, or gets one more if none remain.
     """
-    cleared = ("finished_at", "expires_at", "cancel_requested_at", "cancel_forced_at", "reason", "replayed_as")
+    cleared = (
+        "finished_at",
+        "expires_at",
+        "cancel_requested_at",
+        "cancel_forced_at",
+        "canceled_with",
+        "superseded_attempt",
+        "reason",
+        "replayed_as",
+    )
     max_attempts = case((runs.c.max_attempts > runs.c.failures, runs.c.max_attempts), else_=runs.c.failures + 1)
     counters = {"lost_attempts": 0, "forgiven_losses": 0, "max_attempts": max_attempts, "seq": runs.c.seq + 1}
     return {
@@ -160,23 +169,13 @@ def block_again(connection: Connection, run_ids: Collection[str], now: datetime)
     update_all(connection, run_ids, **values)
 
 
-class CascadeReason(str):
-    """The reason for canceling a run with its dependency. It must contain the dependency's ID."""
-
-    __slots__ = ()
-
-
 def _was_canceled_with(dependent: Row, dependency: Row) -> bool:
-    """Distinguish a cascaded cancellation from one that an operator requested separately.
-
-    Only an operator's sets `cancel_forced_at`. Older rows may lack it, so also check
-    that the dependency could have been the cause.
-    """
-    if dependent["cancel_forced_at"] or dependency["id"] not in (dependent["reason"] or ""):
+    """Return `True` if the dependency's latest cancellation or expiry canceled the dependent."""
+    if dependent["canceled_with"] != dependency["id"] or dependency["state"] == RunState.DEAD_LETTERED:
         return False
-    ended_at = dependency["finished_at"]
-    is_earlier = ended_at and dependent["finished_at"] and dependent["finished_at"] < ended_at
-    return not is_earlier and dependency["state"] != RunState.DEAD_LETTERED
+    if dependent["finished_at"] is None or dependency["finished_at"] is None:
+        return True
+    return bool(dependent["finished_at"] >= dependency["finished_at"])
 
 
 def restore_dependents(connection: Connection, causes: Sequence[Row], now: datetime) -> None:

@@ -36,7 +36,7 @@ LOCK_TIMEOUT = 0.02
 
 _RUNS = select(
     *runs.c[*KEY_COLUMNS, "tenant", "job", "unique_digest", "reason", "cancel_requested_at"],
-    *runs.c["attempt", "generation", "inserted_at", "claimed_at", "uniqueness_config"],
+    *runs.c["attempt", "superseded_attempt", "generation", "inserted_at", "claimed_at", "uniqueness_config"],
     literal_column(HAS_STEPS_SQL, Boolean).label("has_steps"),
 )
 _dispatch_order = itemgetter("inserted_at", "id")
@@ -108,7 +108,7 @@ class Supersession:
         locked, _ = lock_runs(self._context, connection, newer)
         older = [row for row in self._fetch(connection, locked) if _is_obsolete(row, newer[row["id"]])]
         running = [row for row in older if row["state"] == RunState.RUNNING and not row["cancel_requested_at"]]
-        update_all(connection, (row["id"] for row in running), reason=SUPERSEDED)
+        update_all(connection, (row["id"] for row in running), superseded_attempt=runs.c.attempt, reason=SUPERSEDED)
         finished = [row for row in older if row["state"] in TERMINAL]
         update_all(connection, (row["id"] for row in finished), unique_digest=None)
         if failed := [row for row in finished if row["state"] != RunState.SUCCEEDED and not row["replayed_as"]]:
@@ -133,7 +133,7 @@ class Supersession:
             superseded: list[Row] = []
             requeued: list[Row] = []
             for row in rows:
-                if row["id"] in successors or row["reason"] == SUPERSEDED:
+                if row["id"] in successors or row["superseded_attempt"] == row["attempt"]:
                     superseded.append(row)
                 elif states[row["id"]] not in TERMINAL and not row["cancel_requested_at"]:
                     requeued.append(row)

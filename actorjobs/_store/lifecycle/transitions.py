@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, case, literal, select
+from sqlalchemy import Connection, select
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import StepState
@@ -16,7 +16,6 @@ from actorjobs._store.context import StoreContext, build_events, finished_digest
 from actorjobs._store.dependencies.batches import reopen_batches
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import (
-    CascadeReason,
     block_again,
     is_superseded,
     reopened_values,
@@ -32,7 +31,7 @@ from actorjobs._store.lifecycle.uniqueness import (
 )
 from actorjobs._store.limits.positions import is_holder, pin
 from actorjobs._store.schema.bulk import update_all, update_runs
-from actorjobs._store.schema.columns import UtcDateTime, among
+from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import dependencies, runs, steps
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, Row
@@ -50,18 +49,18 @@ def cancel(
     by: str | None,
     *,
     force: bool = False,
+    canceled_with: str | None = None,
 ) -> list[Row]:
     """Cancel waiting runs, and request cancellation of the runs that have started.
 
     A run with a journal is woken so that it can compensate, unless `force` is set. A
     dead letter that holds its `Ordered` key is canceled too, which frees the key. With
     `force`, so is a dead letter that has compensated, which cannot always be deleted.
+    `canceled_with` is the ID of the dependency that caused the cancellation, if any.
 
     Returns:
         The rows that were affected, with their new `state`.
     """
-    is_cascade = isinstance(reason, CascadeReason)
-    reason = reason and str(reason)  # A driver may reject a subclass.
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     suspended = set[str]() if force else find_journaled(connection, [row["id"] for row in waiting])
     finished = [row for row in waiting if row["id"] not in suspended] + list(filter(is_holder, rows))
@@ -71,16 +70,15 @@ def cancel(
         finished += [dead[run_id] for run_id in connection.scalars(query)]
     started = [row for row in rows if row["state"] == RunState.RUNNING or row["id"] in suspended]
     requested = [row for row in started if row["cancel_forced_at" if force else "cancel_requested_at"] is None]
+    cause = {"reason": sanitize_text(reason), "canceled_with": canceled_with}
     if finished:
-        ended: dict[str, Any] = {"state": RunState.CANCELED.value, "finished_at": now, "reason": sanitize_text(reason)}
-        if not is_cascade:  # A retry of its dependency must not restore a blocked run.
-            ended["cancel_forced_at"] = case((runs.c.available_at >= BLOCKED_UNTIL, literal(now, UtcDateTime())))
-        _change_all(connection, finished, **ended, unique_digest=finished_digest(connection))
+        ended = {"state": RunState.CANCELED.value, "finished_at": now}
+        _change_all(connection, finished, **ended, **cause, unique_digest=finished_digest(connection))
         record_events(connection, build_events(finished, "canceled", RunState.CANCELED, now, reason, by))
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
         freed = finished_digest(connection)  # A later dispatch must not join a run that is being canceled.
-        _change_all(connection, requested, **values, reason=sanitize_text(reason), unique_digest=freed)
+        _change_all(connection, requested, **values, **cause, unique_digest=freed)
         wake(connection, requested, now)
     for state in {row["state"] for row in requested}:
         group = [row for row in requested if row["state"] == state]
@@ -88,13 +86,25 @@ def cancel(
     return [*({**row, "state": RunState.CANCELED.value} for row in finished), *requested]
 
 
+class Cause(NamedTuple):
+    """The explanation of why a blocked run can never start."""
+
+    reason: str
+    canceled_with: str | None = None
+    """The ID of the dependency that was canceled, has expired, or was deleted."""
+
+
 def finish_blocked(
-    connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reasons: Mapping[str, str]
+    connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, causes: Mapping[str, Cause]
 ) -> None:
     """Cancel or dead-letter blocked runs that can never start, each for its own reason."""
     _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
-    update_runs(connection, {row["id"]: {"reason": sanitize_text(reasons[row["id"]])} for row in rows})
-    record_events(connection, *(build_events([row], state.value, state, now, reasons[row["id"]]) for row in rows))
+    values: dict[str, Row] = {}
+    for row in rows:
+        cause = causes[row["id"]]
+        values[row["id"]] = {"reason": sanitize_text(cause.reason), "canceled_with": cause.canceled_with}
+    update_runs(connection, values)
+    record_events(connection, *(build_events([row], state.value, state, now, causes[row["id"]].reason) for row in rows))
 
 
 def reopen(

@@ -24,7 +24,7 @@ from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.lifecycle import RESULT_REJECTED
+from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
@@ -47,7 +47,7 @@ from actorjobs._store.dependencies.graph import (
 from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
-from actorjobs._store.lifecycle import transitions as changes
+from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
@@ -285,24 +285,24 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     """Unblock, cancel or dead-letter the runs that no longer need to wait."""
     locked = {row["id"]: row for row in connection.execute(_LOCK_BLOCKED, {"ids": run_ids}).mappings()}
     decisions = _decide_locked(connection, sorted(locked))
-    reasons = {run_id: reason for run_id, reason in decisions.items() if reason}
-    ready = [run_id for run_id in decisions if run_id not in reasons]
+    causes = {run_id: cause for run_id, cause in decisions.items() if cause is not None}
+    ready = [run_id for run_id in decisions if run_id not in causes]
     inputs = _merge_payloads(context, connection, ready)
-    reasons |= dict.fromkeys(inputs.corrupt, CORRUPT_INPUT_REASON)
+    causes |= dict.fromkeys(inputs.corrupt, Cause(CORRUPT_INPUT_REASON))
     skipped = inputs.deferred.union(inputs.rejected, inputs.corrupt)
     free = [locked[run_id] for run_id in ready if run_id not in skipped]
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     due, canceled = _start(context, connection, free, inputs.merged, now)
-    canceled += _finish(connection, reasons, RunState.CANCELED, now)
+    canceled += _finish(connection, causes, RunState.CANCELED, now)
     failed = _finish(connection, inputs.rejected, RunState.DEAD_LETTERED, now)
     return UnblockResult(due=due, canceled=canceled, failed=failed)
 
 
-def _decide_locked(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+def _decide_locked(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause | None]:
     """Call `_decide` for locked runs, omitting the cancellations whose cause cannot be locked."""
     decisions = _decide(connection, run_ids)
-    to_cancel = [run_id for run_id, reason in decisions.items() if reason]
+    to_cancel = [run_id for run_id, cause in decisions.items() if cause is not None]
     if to_cancel:
         # A dependency may be retried or replayed concurrently, and then its dependents must
         # keep waiting. Lock the dependencies and decide again before canceling anything.
@@ -346,7 +346,7 @@ _UNMET = (
 )
 
 
-def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause | None]:
     """Decide which of these runs no longer need to wait.
 
     Returns:
@@ -355,7 +355,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
     """
     rows = connection.execute(_UNMET, {"ids": list(run_ids)}).all() if run_ids else ()
     blocked: set[str] = set()
-    reasons: dict[str, str] = {}
+    causes: dict[str, Cause] = {}
     for run_id, depends_on_id, state, batch in rows:
         outcome: str | None = None
         if batch is None:
@@ -363,9 +363,8 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
         if outcome is None:
             blocked.add(run_id)
         else:
-            # `restore_dependents` needs the dependency's ID in the reason.
-            reasons[run_id] = f"it waited for {depends_on_id}, which {outcome}"
-    return {run_id: reasons.get(run_id) for run_id in run_ids if run_id in reasons or run_id not in blocked}
+            causes[run_id] = Cause(f"it waited for {depends_on_id}, which {outcome}", canceled_with=depends_on_id)
+    return {run_id: causes.get(run_id) for run_id in run_ids if run_id in causes or run_id not in blocked}
 
 
 def _start(
@@ -396,30 +395,29 @@ def _start_unique(
     """
     rows = context.fetch_by_id(connection, select(runs), values, lock=True)
     new: list[NewRun] = []
-    reasons: dict[str, str] = {}
+    causes: dict[str, Cause] = {}
     for run_id, row in rows.items():
         try:
             payload = context.cipher.decrypt(run_id, values[run_id].get("payload", row["payload"]))
             envelope, new_row = describe_as_dispatch(context, row, payload)
             new.append((envelope, new_row | {"input_from": values[run_id].get("input_from")}))
         except ActorJobsError as error:
-            reasons[run_id] = f"its unique key could not be acquired: {error}"
+            causes[run_id] = Cause(f"its unique key could not be acquired: {error}")
     duplicates = start_unique(context, connection, new, values, now)
-    reasons |= {
-        run_id: f"duplicate of run {other}, which does the work instead" for run_id, other in duplicates.items()
-    }
-    canceled = _finish(connection, reasons, RunState.CANCELED, now)
+    for run_id, other in duplicates.items():
+        causes[run_id] = Cause(f"duplicate of run {other}, which does the work instead")
+    canceled = _finish(connection, causes, RunState.CANCELED, now)
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
 
 
-def _finish(connection: Connection, reasons: Mapping[str, str], state: RunState, now: datetime) -> list[RunSummary]:
+def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState, now: datetime) -> list[RunSummary]:
     """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
-    if not reasons:
+    if not causes:
         return []
-    rows = lock_rows(connection, select(runs).where(*IS_BLOCKED), reasons)
+    rows = lock_rows(connection, select(runs).where(*IS_BLOCKED), causes)
     if rows:
-        changes.finish_blocked(connection, rows, state, now, reasons)
+        finish_blocked(connection, rows, state, now, causes)
     return [replace(row_to_summary(row), state=state) for row in rows]
 
 
@@ -432,8 +430,8 @@ class _Inputs(NamedTuple):
     """The runs whose payload or input cannot be read."""
     deferred: set[str]
     """The runs that need an encryption key that this process lacks."""
-    rejected: dict[str, str]
-    """The reasons why runs cannot take their input."""
+    rejected: dict[str, Cause]
+    """The runs that cannot take their input."""
 
 
 _INPUTS = (
@@ -442,6 +440,7 @@ _INPUTS = (
         *runs.c["job", "payload"],
         *upstream_runs.c["result", "result_version"],
         upstream_runs.c.version.label("upstream_version"),
+        upstream_runs.c.state.label("upstream_state"),
         upstream_runs.c.reason.label("upstream_reason"),
     )
     .join(runs, runs.c.id == dependencies.c.dependent_id)
@@ -458,8 +457,8 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     rows = context.fetch_all(connection, _INPUTS, {"ids": run_ids}, owners=owners) if run_ids else ()
     for row in rows:
         run_id = row["dependent_id"]
-        if row["input_fields"] is not None and row["upstream_reason"] == RESULT_REJECTED:
-            inputs.rejected[run_id] = (
+        if row["input_fields"] is not None and is_result_rejected(row["upstream_state"], row["upstream_reason"]):
+            inputs.rejected[run_id] = Cause(
                 f"the required result of run {row['depends_on_id']} could not be stored. "
                 "Fix the error recorded on that run, then dispatch the chain again"
             )
@@ -468,7 +467,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
         elif row["input_fields"] is not None:
             returned = row["result_version"] or row["upstream_version"]
             if row["result"] is not None and is_other_version(row, returned):
-                inputs.rejected[run_id] = (
+                inputs.rejected[run_id] = Cause(
                     f"it cannot safely take the result of run {row['depends_on_id']}, because the chain was not "
                     f"dispatched for version {returned} of that job. Replay this run with a complete payload"
                 )
@@ -481,7 +480,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
             definition = context.jobs.definitions.get(row["job"])
             limit = MAX_SIZE if definition is None else definition.max_size
             if (size := len(payload.encode())) > limit:
-                inputs.rejected[run_id] = (
+                inputs.rejected[run_id] = Cause(
                     f"its payload would be {size:,} bytes with the result of run {row['depends_on_id']}, but the "
                     f"limit is {limit:,}. Raise the max_size= of {row['job']} (up to 4 MiB), then retry this run"
                 )

@@ -44,7 +44,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0009"
+HEAD = "0010"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -229,7 +229,7 @@ runs = Table(
     Column("progress", JsonText),
     Column("progress_at", UtcDateTime),
     Column("cancel_requested_at", UtcDateTime),
-    Column("cancel_forced_at", UtcDateTime),  # Also set if an operator cancels a blocked run.
+    Column("cancel_forced_at", UtcDateTime),
     Column("generation", Integer, nullable=False, server_default="1"),
     Column("continued_at", UtcDateTime),
     Column("reason", LongText),
@@ -250,6 +250,8 @@ runs = Table(
     Column("root_traceparent", Traceparent),  # The span of the latest attempt that started a trace.
     Column("attempt_timeout", Double),  # The timeout of the latest attempt. `timeout` is only the dispatch's override.
     Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.
+    Column("canceled_with", Uuid),  # The run or batch whose end canceled this dependent. Its retry restores this run.
+    Column("superseded_attempt", Integer),  # The attempt during which a newer duplicate started.
 )
 
 

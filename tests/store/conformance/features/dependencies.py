@@ -12,7 +12,6 @@ from actorjobs._model.journal import Entry, Wait
 from actorjobs._model.lifecycle import Suspension
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store.dependencies.graph import MAX_DEPTH
-from actorjobs._store.dependencies.successors import CascadeReason
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
@@ -135,12 +134,11 @@ class Waiting(StoreFixtures):
     async def test_retry_restores_dependents_whatever_the_wording(self, store: Store, travel: Travel) -> None:
         [first] = await accepted(store, envelope())
         earlier, unrelated, cascaded = await accepted(store, *(after(first) for _ in range(3)))
-        # Older rows store an operator's cancellation like a cascade.
-        await cancel_run(store, earlier, CascadeReason(f"it waited for {first}, which takes too long"))
+        await store.runs.cancel_many([earlier], None, None, canceled_with=first)
         await travel(1)
         await cancel_run(store, first)
-        await cancel_run(store, unrelated, f"not needed without {first}")
-        await cancel_run(store, cascaded, CascadeReason(f"{first} wurde abgebrochen"))
+        await cancel_run(store, unrelated, f"it waited for {first}, which was canceled")
+        await store.runs.cancel_many([cascaded], "no longer needed", None, canceled_with=first)
         await store.runs.reopen(first, None, None)
         runs = await store.runs.get_each([earlier, unrelated, cascaded])
         assert [run.is_blocked for run in runs] == [False, False, True]
@@ -150,7 +148,7 @@ class Waiting(StoreFixtures):
         batch_id = await store.batches.open(new_id(), "import")
         dependents = await accepted(store, after(batch_id), after(batch_id))
         for dependent in dependents:
-            await cancel_run(store, dependent, CascadeReason(batch_id))
+            await store.runs.cancel_many([dependent], None, None, canceled_with=batch_id)
             await travel(1)
             await store.batches.cancel(batch_id)
         await store.dependencies.resume(batch_id)
@@ -159,7 +157,7 @@ class Waiting(StoreFixtures):
     async def test_retry_of_dead_letter_restores_no_dependent(self, store: Store) -> None:
         dead = await end(store, await taken(store), Outcome.FAILED, permanent=True)
         [dependent] = await accepted(store, after(dead.id))
-        await cancel_run(store, dependent, CascadeReason(f"it waited for {dead.id}, which failed"))
+        await store.runs.cancel_many([dependent], None, None, canceled_with=dead.id)
         await store.runs.reopen(dead.id, None, None)
         assert (await store.runs.get(dependent)).state is RunState.CANCELED
 
