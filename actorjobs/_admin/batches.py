@@ -36,7 +36,17 @@ from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
-from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunFilter, RunState, new_id
+from actorjobs._model.run import (
+    Accepted,
+    BatchInfo,
+    Envelope,
+    Run,
+    RunFilter,
+    RunState,
+    callback_batch_id,
+    new_id,
+    parse_callback_kind,
+)
 from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
@@ -200,14 +210,14 @@ class Batches:
         """
 
         async def commit(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-            by_kind = groupby(envelopes, lambda envelope: (envelope.batch or "").partition(":")[0])
+            by_kind = groupby(envelopes, lambda envelope: parse_callback_kind(envelope.batch or ""))
             await self._store.batches.set_callbacks(batch_id, {kind: list(group) for kind, group in by_kind})
             return [Accepted(run_id=envelope.id, existing=False) for envelope in envelopes]
 
         def bind(envelope: Envelope, kind: str) -> Envelope:
             changes = {
                 "id": new_id(),
-                "batch": f"{kind}:{batch_id}",
+                "batch": callback_batch_id(kind, batch_id),
                 "tenant": tenants.get(envelope.tenant, envelope.tenant),
             }
             # Callbacks are never deduplicated.
@@ -372,7 +382,7 @@ class Batches:
                 await self._runs._cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
                 await self.cancel(child_id, reason=reason)
-            for group_id in (batch_id, f"then:{batch_id}"):
+            for group_id in (batch_id, callback_batch_id("then", batch_id)):
                 await self._runs.cancel_many(batch=group_id, reason=reason)
         return await self.get(batch_id)
 

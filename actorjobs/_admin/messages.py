@@ -14,7 +14,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import encode_names, message_codec
 from actorjobs._jobs.options.spec import check_text
-from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, RunKey
+from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, EffectKey, RunKey
 from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, new_id
 from actorjobs._model.transaction import Transaction, resolve_transaction
@@ -112,7 +112,7 @@ class MessageSender:
         text = codec.encode(codec.conform(outgoing.value) if declared else outgoing.value)[1]
         if key is None and (scope := current_effect_scope()) is not None:
             key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
-            key = ":".join(key.split(":")[:4])  # Only dispatches need the checkpoint suffix.
+            key = str(EffectKey.parse(key).without_checkpoint())  # Only dispatches need the checkpoint.
         return Message(
             id=new_id(),
             recipient=recipient,

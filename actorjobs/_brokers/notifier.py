@@ -50,13 +50,22 @@ OVERDUE_SECONDS = 0.5
 DUE_MARGIN_SECONDS = 0.001
 """A margin that makes timers fire just after a run is due instead of just before."""
 
-POLICY_COMPONENT = "broker policy"
-"""The prefix of the health components that report a RabbitMQ policy on a queue."""
+_POLICY_COMPONENT = "broker policy"
 POLICY_ADVICE = (
     "Runs are unaffected, but published jobs can be dropped before they are recorded, and autoscaling on RabbitMQ's "
     "queue depth does not work. Exempt the actorjobs queues from the policy, or scale on the admin API or the "
     "actorjobs.queue.depth metric."
 )
+
+
+def policy_component(queue: str) -> str:
+    """Return the name of the health component that reports a RabbitMQ policy on a queue."""
+    return f"{_POLICY_COMPONENT} on queue {queue}"
+
+
+def is_policy_component(component: str) -> bool:
+    """Return `True` for a name that `policy_component` has built."""
+    return component.startswith(_POLICY_COMPONENT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,7 +34,7 @@ from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.sessions import require_commit
-from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.journal import EffectKey
 from actorjobs._model.run import (
     CancelReason,
     Envelope,
@@ -499,7 +499,8 @@ def next_batch_key(context: JobContext[Any], identity: str) -> str:
         )
     scope = effect_scope.get()
     if scope is not None:
-        return scope.effect_key("Creating a batch", identity, spans_checkpoints=True)[0].removeprefix(GENERATED_KEY)
+        generated, _ = scope.effect_key("Creating a batch", identity, spans_checkpoints=True)
+        return EffectKey.parse(generated).batch_key
     if context._batches is None:
         context._batches = Counter()
     context._batches[identity] += 1

@@ -20,6 +20,7 @@ from actorjobs._codec.secret_fields import get_fields
 from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.options.unique import digest_default
+from actorjobs._jobs.versions.links import InputField
 from actorjobs._support.annotations import resolve_alias
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
@@ -97,7 +98,7 @@ class PartialPayloads:
         required = [name for name in missing if name not in self._defaults]
         names = [*required, *(name for name in missing if name not in required)]
         if len(required) == 1 and _may_be_object(self.annotations[required[0]]):
-            names[0] = f"*{required[0]}"
+            names[0] = str(InputField(required[0], takes_object=True))
         if given and names and not required:
             names = ["", *names]
         return tuple(names)

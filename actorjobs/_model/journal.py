@@ -302,6 +302,11 @@ def branch_path(parent: str, fork: int, index: int) -> str:
     return f"{parent}{fork}.{index}/"
 
 
+def without_forks(branch: str) -> str:
+    """Return a branch path without its fork numbers."""
+    return "/".join(segment.partition(".")[2] for segment in branch.split("/"))
+
+
 def are_concurrent(first: str, second: str) -> bool:
     """Return `True` if two branch paths descend from different branches of one fork."""
     for left, right in zip(first.split("/"), second.split("/"), strict=False):
@@ -326,6 +331,51 @@ def follows(later: Position, earlier: Position) -> bool:
 def is_followed(entry: Position, journal: Iterable[Position]) -> bool:
     """Return `True` if the handler has recorded anything after this entry's outcome."""
     return any(follows(other, entry) for other in journal)
+
+
+class EffectKey(NamedTuple):
+    """The key that a step generates for a dispatch, a message, or a batch.
+
+    Attributes:
+        owner: The ID of the step's run.
+        step: The `step_digest` of the step.
+        digest: The `effect_digest` of the content.
+        number: The number of this effect among the step's equal effects.
+        checkpoint: The `effect_digest` of the checkpoint that the effect follows, if any.
+    """
+
+    owner: str
+    step: str = ""
+    digest: str = ""
+    number: str = ""
+    checkpoint: str = ""
+
+    @classmethod
+    def parse(cls, key: str | None) -> EffectKey:
+        """Split the key of a run, message, or batch. Parts that it lacks are empty."""
+        return cls(*(key or "").removeprefix(GENERATED_KEY).split(":", 4))
+
+    def __str__(self) -> str:
+        return GENERATED_KEY + self.batch_key
+
+    @property
+    def batch_key(self) -> str:
+        """The form for a batch, whose key must start with the ID of its owner."""
+        key = f"{self.owner}:{self.step}:{self.digest}:{self.number}"
+        return f"{key}:{self.checkpoint}" if self.checkpoint else key
+
+    @property
+    def step_prefix(self) -> str:
+        """The prefix that the keys of all the step's dispatches share."""
+        return f"{GENERATED_KEY}{self.owner}:{self.step}:"
+
+    @property
+    def position(self) -> tuple[str, str]:
+        """The parts that distinguish the step's equal effects."""
+        return self.number, self.checkpoint
+
+    def without_checkpoint(self) -> EffectKey:
+        return self._replace(checkpoint="")
 
 
 def effect_digest(content: object) -> str:

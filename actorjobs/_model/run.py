@@ -743,6 +743,16 @@ def has_exclusive_key(envelope: Envelope) -> bool:
     return envelope.idempotency_key is not None or envelope.unique is not None
 
 
+def callback_batch_id(kind: str, batch_id: str) -> str:
+    """Return the `Run.batch` of a batch's `then`, `catch`, or `finally` callbacks."""
+    return f"{kind}:{batch_id}"
+
+
+def parse_callback_kind(batch: str) -> str:
+    """Return the kind of callback in `Run.batch`, or `""` for a member of the batch."""
+    return batch.rpartition(":")[0]
+
+
 def parse_batch_id(batch: str) -> str:
     """Return the ID in `Run.batch`, without a callback prefix such as `then:`."""
     return batch[-36:]

@@ -28,7 +28,7 @@ from actorjobs._admin.diagnostics.explain import (
     load_workers,
 )
 from actorjobs._brokers.backlog import list_queues
-from actorjobs._brokers.notifier import POLICY_ADVICE, POLICY_COMPONENT, Notifier
+from actorjobs._brokers.notifier import POLICY_ADVICE, Notifier, is_policy_component
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
@@ -267,7 +267,7 @@ async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> Asy
         unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
         for component, error in {**metadata.errors, **unavailable}.items():
             advice = "See the worker's log. It recovers automatically once the cause is fixed."
-            if not component.startswith(POLICY_COMPONENT):  # `diagnose_broker` reports these once per queue.
+            if not is_policy_component(component):  # `diagnose_broker` reports these once per queue.
                 yield Symptom(
                     "workers", "error", f"{worker.id}: {component}: {error}", advice, cause=_get_cause(component)
                 )
@@ -509,7 +509,7 @@ async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str
         findings.append(Symptom("broker", "error", message, advice, cause=BROKER))
     for component, last_error in broker.health.items():
         advice = "Until this is fixed, workers poll, which adds up to 1 s of latency."
-        if not component.startswith(POLICY_COMPONENT):
+        if not is_policy_component(component):
             findings.append(Symptom(component, "error", last_error, advice, cause=_get_cause(component)))
     return findings + _check_policies({**errors, **info.policies, **broker.health})
 
@@ -518,7 +518,7 @@ def _check_policies(errors: Mapping[str, str]) -> list[Finding]:
     return [
         Finding(component, "warning", error, POLICY_ADVICE)
         for component, error in errors.items()
-        if component.startswith(POLICY_COMPONENT)
+        if is_policy_component(component)
     ]
 
 

@@ -12,7 +12,14 @@ from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
 from actorjobs._brokers.depth import BrokerDepth
-from actorjobs._brokers.notifier import POLICY_COMPONENT, BrokerInfo, BrokerStats, Notifier, RecordJob
+from actorjobs._brokers.notifier import (
+    BrokerInfo,
+    BrokerStats,
+    Notifier,
+    RecordJob,
+    is_policy_component,
+    policy_component,
+)
 from actorjobs._brokers.rabbitmq.cleanup import is_full, scan_rejected
 from actorjobs._brokers.rabbitmq.connection import (
     BrokerLimitReached,
@@ -100,7 +107,7 @@ class RabbitNotifier(Notifier):
         return {
             component: stable.get(component) or error
             for component, error in self.health.items()
-            if component.startswith(POLICY_COMPONENT) or is_capacity_limit(error)
+            if is_policy_component(component) or is_capacity_limit(error)
         }
 
     @property
@@ -310,4 +317,4 @@ class RabbitNotifier(Notifier):
 
 
 def _key_by_component(causes: Mapping[str, str]) -> dict[str, str]:
-    return {f"{POLICY_COMPONENT} on queue {queue}": cause for queue, cause in causes.items()}
+    return {policy_component(queue): cause for queue, cause in causes.items()}

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from actorjobs._brokers.notifier import POLICY_COMPONENT
+from actorjobs._brokers.notifier import is_policy_component
 from actorjobs._cli.main import EXIT_FAILURE
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
@@ -282,7 +282,7 @@ class _WorkerProcess:
 
     def _is_healthy(self) -> bool:
         # A broker policy affects no run and may be permanent, so it must not block a rollout.
-        return all(component.startswith(POLICY_COMPONENT) for component in self._runtime.health)
+        return all(is_policy_component(component) for component in self._runtime.health)
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()

@@ -15,6 +15,7 @@ from actorjobs._jobs.dispatch.request import ChainLink, RunHandle
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
 from actorjobs._jobs.payloads import ModelPayload
+from actorjobs._jobs.versions.links import InputField
 from actorjobs._model.run import Accepted, After, Envelope, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import IdempotencyConflict, InvalidOption
@@ -164,7 +165,7 @@ def _input_types(result: Any, link: ChainLink[Any]) -> Iterator[tuple[Any, Any]]
         yield result, payload.codec.annotation
     elif isinstance(link._input_fields, tuple):
         for position, marked_name in enumerate(link._input_fields):
-            if name := marked_name.removeprefix("*"):
+            if name := InputField.parse(marked_name).name:
                 fallback = [result] if position == 0 else []
                 for written in field_types(result, name) or fallback:
                     yield written, payload.partial.annotations[name]

@@ -33,6 +33,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import unique_digest, with_optional_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._jobs.versions.links import InputField
 from actorjobs._model import tracestate
 from actorjobs._model.journal import RunKey
 from actorjobs._model.lifecycle import is_result_rejected
@@ -494,9 +495,10 @@ class BaseDispatchable(Generic[R]):
             rule = {**unique, "defaults": self._signature.payload.partial.defaults(input_fields)}
             request = replace(request, envelope=request.envelope.model_copy(update={"unique": rule}))
         fields = self._signature.payload
-        dict_field = input_fields[0][1:] if input_fields and input_fields[0].startswith("*") else None
-        if dict_field and isinstance(fields, ParametersPayload) and fields.is_dict(dict_field):
-            return ChainLink(_request=request, _input_fields=dict_field, _signature=self._signature)
+        if input_fields and isinstance(fields, ParametersPayload):
+            first = InputField.parse(input_fields[0])
+            if first.takes_object and fields.is_dict(first.name):
+                return ChainLink(_request=request, _input_fields=first.name, _signature=self._signature)
         return ChainLink(_request=request, _input_fields=input_fields, _signature=self._signature)
 
     def __repr__(self) -> str:

@@ -37,7 +37,7 @@ from actorjobs._jobs.durable.steps import Step, StepTry, on_loop, run_step, run_
 from actorjobs._jobs.durable.values import message_codec, return_codec
 from actorjobs._jobs.durable.waits import MessageSource, Received
 from actorjobs._jobs.options.spec import Options, check_options, check_text
-from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind
+from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, StepKind, without_forks
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.streams import Source
@@ -411,7 +411,7 @@ class DurableContext(JobContext[C]):
             journal.gate.check()
             journal.position.stop_dry_run()
             # Omit the fork numbers, which depend on timing in `ctx.branches()`.
-            path = "/".join(part.partition(".")[2] for part in branch.path.split("/"))
+            path = without_forks(branch.path)
             return Source(branch=f"/{path}", call=journal.calls)
         if journal.gate.loop is not None and not journal.gate.is_finished:
             journal.gate.reject(

@@ -26,7 +26,7 @@ from actorjobs._jobs.durable.position import Course
 from actorjobs._jobs.durable.transactions import has_open_transaction
 from actorjobs._jobs.durable.values import decode_failure, encode_failure, encode_names
 from actorjobs._jobs.sessions import require_commit
-from actorjobs._model.journal import GENERATED_KEY, Entry, StepKind, effect_digest, step_digest
+from actorjobs._model.journal import EffectKey, Entry, StepKind, effect_digest, step_digest
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, exceeds_max_elapsed, overrides_timeout, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, Outcome
@@ -167,11 +167,12 @@ class StepTry:
         self._effects[digest] = self._effects.get(digest, 0) + 1
         internals = get_internals(ctx)
         step = step_digest(internals.idempotency_key, self.step.name)
-        effect = f"{step}:{digest}:{self._effects[digest]}"
-        shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{effect}".encode()).hexdigest()
+        number = str(self._effects[digest])
+        shared_key = sha256(f"{ctx.job}/{ctx.tenant}/{step}:{digest}:{number}".encode()).hexdigest()
+        checkpoint = ""
         if not spans_checkpoints and self.entry.checkpoint is not None:
-            effect += f":{effect_digest(self.entry.checkpoint)}"  # `StepKeys` matches dispatches per checkpoint.
-        return f"{GENERATED_KEY}{ctx.run_id}:{effect}", shared_key
+            checkpoint = effect_digest(self.entry.checkpoint)  # `StepKeys` matches dispatches per checkpoint.
+        return str(EffectKey(ctx.run_id, step, digest, number, checkpoint)), shared_key
 
     async def checkpoint(self, state: dict[str, Any]) -> None:
         self.check_running("checkpoint()")

@@ -3,9 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import orjson
+
+
+class InputField(NamedTuple):
+    """An item of `After.input_fields`, in which the prefix `*` stands for `takes_object`."""
+
+    name: str
+    takes_object: bool
+    """Whether the field receives a whole result that is an object without this field."""
+
+    @classmethod
+    def parse(cls, text: str) -> InputField:
+        return cls(text.removeprefix("*"), takes_object=text.startswith("*"))
+
+    def __str__(self) -> str:
+        return f"*{self.name}" if self.takes_object else self.name
 
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
@@ -15,9 +30,8 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
     - A string: that field receives the whole result.
     - An empty list: the result replaces the payload.
     - A list of names: those fields are copied from the result. A result that is not an
-      object goes into the first field, unless that field's name is "". If the first
-      name has the prefix "*", a result that is an object without that field also goes
-      into the first field.
+      object goes into the first field, unless that field's name is "". See also
+      `InputField.takes_object`.
 
     Fields that are already in the payload take precedence.
     """
@@ -27,11 +41,11 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
     if isinstance(input_fields, str):
         taken = {input_fields: value}
     else:
-        first = input_fields[0].removeprefix("*")
+        first, takes_object = InputField.parse(input_fields[0])
         fields: dict[str, Any] = {first: value}
         if isinstance(value, dict | None):
             fields = cast("dict[str, Any]", value or {})
-        if value is not None and input_fields[0] != first and first not in fields:
+        if value is not None and takes_object and first not in fields:
             fields = {first: value}
         taken = {name: fields[name] for name in (first, *input_fields[1:]) if name and name in fields}
     return orjson.dumps(taken | (orjson.loads(payload) or {})).decode()

@@ -50,9 +50,11 @@ from actorjobs._model.run import (
     BatchState,
     Envelope,
     RunState,
+    callback_batch_id,
     is_run_id,
     new_id,
     parse_batch_id,
+    parse_callback_kind,
 )
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.graph import (
@@ -82,7 +84,7 @@ It prevents code that refills the batch from setting the callbacks a second time
 
 def callback_batch_ids(batch_id: str) -> list[str]:
     """Return the values of the `batch` column for the callback runs of a batch."""
-    return [f"{kind}:{batch_id}" for kind in CALLBACKS]
+    return [callback_batch_id(kind, batch_id) for kind in CALLBACKS]
 
 
 def with_callbacks(batch_ids: Iterable[str]) -> list[str]:
@@ -463,7 +465,7 @@ _inner = batches.alias("inner_batches")
 _other = runs.alias("other_runs")
 _BATCH_TEXT = id_text(batches.c.id)
 """The ID of a batch, in the form that `runs.batch` has."""
-_CALLBACK_BATCHES = [literal(f"{kind}:") + _BATCH_TEXT for kind in CALLBACKS]
+_CALLBACK_BATCHES = [literal(callback_batch_id(kind, "")) + _BATCH_TEXT for kind in CALLBACKS]
 """The values of `runs.batch` for a batch's callbacks.
 
 MySQL looks them up in the index only if they are compared one by one.
@@ -672,7 +674,7 @@ def find_parent_batches(connection: Connection, ids: Collection[str]) -> set[str
 def reopen_batches(connection: Connection, rows: Sequence[Row]) -> None:
     """Resume the batches that contain or depend on retried runs, transitively."""
     batch_values = {row["batch"] for row in rows if row["batch"] is not None}
-    finalizing = {parse_batch_id(batch) for batch in batch_values if batch.startswith("finally:")}
+    finalizing = {parse_batch_id(batch) for batch in batch_values if parse_callback_kind(batch) == "finally"}
     # Keep `finally_at` when a `finally` callback is retried, or the batch would dispatch it again.
     if finalizing:
         connection.execute(update(batches).where(among(batches.c.id, finalizing)).values(**_RESUMED))

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from sqlalchemy import Connection, select
 
-from actorjobs._model.journal import GENERATED_KEY, StepKind, StepState, step_digest
+from actorjobs._model.journal import GENERATED_KEY, EffectKey, StepKind, StepState, step_digest
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among
@@ -100,7 +100,7 @@ def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child
     """Return the entry that dispatched a child, if the journal has it."""
     *_, original = follow_links(relatives, child, "replay_of").values()
     key = original["idempotency_key"] or ""
-    if origin := journal.get(key.partition(":")[2].partition(":")[0]):
+    if origin := journal.get(EffectKey.parse(key).step):
         return origin
     for entry in journal.values():
         if entry["kind"] == StepKind.DISPATCH and original["id"] in (entry["result"] or ""):

@@ -15,6 +15,7 @@ from actorjobs._model.journal import (
     GENERATED_KEY,
     STEP_KINDS,
     UNSUCCESSFUL,
+    EffectKey,
     Entry,
     Role,
     StepKind,
@@ -330,8 +331,8 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> 
     digests = {step_digest(run.deduplication_key or run_id, name) for name in names}
 
     def is_released(key: str | None) -> bool:
-        owner, _, effect = (key or "").removeprefix(GENERATED_KEY).partition(":")
-        return owner == run_id and effect.partition(":")[0] in digests
+        effect = EffectKey.parse(key)
+        return effect.owner == run_id and effect.step in digests
 
     children = connection.execute(select(runs.c.id, runs.c.idempotency_key).where(runs.c.parent == run_id))
     released = [child_id for child_id, key in children if is_released(key)]

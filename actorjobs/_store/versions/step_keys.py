@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, select
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.payloads import has_same_arguments, is_partial, normalize_arguments
-from actorjobs._model.journal import GENERATED_KEY, effect_digest
+from actorjobs._model.journal import GENERATED_KEY, EffectKey, effect_digest
 from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import runs
@@ -26,29 +26,21 @@ from actorjobs.errors import PayloadInvalid, RunStateConflict
 MAX_CACHED_STEPS: Final = 32
 _NAMED_DISPATCH: Final = effect_digest(("", None))
 
-
-class _Key(NamedTuple):
-    owner: str
-    step: str
-    digest: str
-    position: str
-    """The number among the step's equal dispatches, and the checkpoint that they follow."""
-
-
-def _parse_key(key: str | None) -> _Key:
-    return _Key(*(key or "").split(":", 3))
+_ContentKey: TypeAlias = tuple[object, tuple[str, str]]
+"""The digest or the normalized arguments of a dispatch, and the position of its key."""
 
 
 def has_content_key(envelope: Envelope) -> bool:
     """Return `True` if a step has generated the envelope's key from its payload."""
-    key = envelope.idempotency_key or ""
-    is_generated = key.startswith(f"{GENERATED_KEY}{envelope.parent}:") and key.count(":") >= 3
-    return is_generated and _parse_key(key).digest != _NAMED_DISPATCH
+    if envelope.idempotency_key is None or not envelope.idempotency_key.startswith(GENERATED_KEY):
+        return False
+    key = EffectKey.parse(envelope.idempotency_key)
+    return key.owner == envelope.parent and key.number != "" and key.digest != _NAMED_DISPATCH
 
 
 class _Child(NamedTuple):
     run: Run
-    key: _Key
+    key: EffectKey
     shared_key: str
 
 
@@ -57,20 +49,20 @@ class _Children:
     """The runs of one job that a step has dispatched in earlier attempts."""
 
     job: Definition | None
-    by_content: dict[tuple[object, str], _Child] = field(default_factory=dict[tuple[object, str], _Child])
+    by_content: dict[_ContentKey, _Child] = field(default_factory=dict[_ContentKey, _Child])
     newer: Run | None = None
     """A run with a version that this code cannot read."""
 
     def add(self, row: Row) -> None:
-        child = _Child(row_to_run(row), _parse_key(row["idempotency_key"]), row["deduplication_key"])
+        child = _Child(row_to_run(row), EffectKey.parse(row["idempotency_key"]), row["deduplication_key"])
         for content in filter(None, (child.key.digest, self._normalize(child.run))):
             self.by_content.setdefault((content, child.key.position), child)
         if self.job is not None and child.run.version > self.job.version:
             self.newer = child.run
 
-    def find(self, envelope: Envelope, key: _Key) -> _Child | None:
+    def find(self, envelope: Envelope, key: EffectKey) -> _Child | None:
         # In keys that were stored before schema 0003, only the digest covers the checkpoint.
-        for position in (key.position, key.position.partition(":")[0]):
+        for position in (key.position, key.without_checkpoint().position):
             if (key.digest, position) in self.by_content:
                 return self.by_content[key.digest, position]
         if not self.by_content:
@@ -104,10 +96,10 @@ class StepKeys:
         generated = {index: envelope for index, (envelope, _) in new.items() if has_content_key(envelope)}
         for index, children in self._load(connection, generated).items() if generated else ():
             envelope, row = new[index]
-            key = _parse_key(envelope.idempotency_key)
+            key = EffectKey.parse(envelope.idempotency_key)
             if child := children.find(envelope, key):
                 # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
-                run_key = ":".join(child.key._replace(owner=key.owner))
+                run_key = str(child.key._replace(owner=key.owner))
                 keys = {"idempotency_key": run_key, "deduplication_key": child.shared_key}
                 new[index] = envelope.model_copy(update=keys), row | keys
             elif children.newer is not None:
@@ -124,13 +116,13 @@ class StepKeys:
             parent = parents.get(envelope.parent or "")
             if parent is None or (parent["attempt"] == 1 and parent["replay_of"] is None):
                 continue
-            step = _parse_key(envelope.idempotency_key).step
+            step = EffectKey.parse(envelope.idempotency_key).step
             cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
             children = self._cache.get(cache_key) or loaded.get(cache_key)
             if children is None:
                 children = loaded[cache_key] = _Children(self._context.jobs.definitions.get(envelope.job))
                 for owner in follow_links(parents, parent, "replay_of"):
-                    prefix = f"{GENERATED_KEY}{owner}:{step}:"
+                    prefix = EffectKey(owner, step).step_prefix
                     missing.append((children, owner, (envelope, prefix, f"{prefix}~")))
             found[index] = children
         fetched = fetch_in_ranges(
