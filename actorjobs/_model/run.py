@@ -562,15 +562,11 @@ class Envelope(BaseModel):
         return None if tenant is None else normalize_tenant(tenant)
 
 
-REQUEST_FORMAT = "h"
-"""The first character of the `body_digest` of an HTTP request or a command."""
-
-
 class ReceivedEnvelope(Envelope):
     """An envelope that was built from a job message, an HTTP request, or a command."""
 
     body_digest: str = Field(exclude=True, repr=False)
-    """A hash of the payload as it was sent. Its first character identifies the format."""
+    """A hash of the payload as it was sent, from `digest_body`."""
 
 
 @frozen

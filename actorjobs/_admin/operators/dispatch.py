@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from hashlib import sha256
 from typing import Any, Protocol
-
-import orjson
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.runs import Runs
@@ -15,7 +12,8 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.journal import RunKey
-from actorjobs._model.run import REQUEST_FORMAT, Envelope, ReceivedEnvelope, Run
+from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
+from actorjobs._model.run import Envelope, ReceivedEnvelope, Run
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid
 
 
@@ -29,7 +27,7 @@ def with_request_digest(envelope: Envelope, sent: object) -> Envelope:
     """Make an identical request match its key, even if the model generates a default."""
     if envelope.idempotency_key is None:
         return envelope
-    digest = REQUEST_FORMAT + sha256(orjson.dumps(sent, option=orjson.OPT_SORT_KEYS)).hexdigest()[:24]
+    digest = digest_body(BodyFormat.REQUEST, sent)
     return ReceivedEnvelope.model_construct(envelope.model_fields_set, **vars(envelope), body_digest=digest)
 
 

@@ -9,7 +9,6 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, get_args
 
-import orjson
 from pydantic import ValidationError
 
 from actorjobs import _codec as codec
@@ -32,6 +31,7 @@ from actorjobs._jobs.options.spec import check_job_name, check_options, check_ve
 from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._model import tracestate
+from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
@@ -243,8 +243,8 @@ def _check_allowed(name: str, queue: Queue, job: str, tenant_name: str | None) -
 def _digest(payload: object, producer_options: Mapping[str, Any] | None) -> str:
     """Hash what was sent. Only a `Producer` sends defaults, so its format is marked."""
     arguments = (producer_options or {}).get("constructor_args") or None
-    content = orjson.dumps([payload, arguments], option=orjson.OPT_SORT_KEYS)
-    return ("r" if producer_options is None else "p") + sha256(content).hexdigest()[:24]
+    body_format = BodyFormat.RAW if producer_options is None else BodyFormat.PRODUCER
+    return digest_body(body_format, [payload, arguments])
 
 
 def _read_payload(definition: Definition | None, payload: Any, version: int, *, is_raw: bool) -> tuple[Any, bool]:

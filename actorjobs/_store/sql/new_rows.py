@@ -5,11 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from hashlib import sha256
 from itertools import count
 from typing import Any, TypeAlias
 
-import orjson
 from sqlalchemy import Double, TextClause, bindparam, text
 
 from actorjobs._codec import decode, encode
@@ -17,7 +15,8 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partition_key import PartitionKey
-from actorjobs._model.run import BLOCKED_UNTIL, REQUEST_FORMAT, Envelope, ReceivedEnvelope
+from actorjobs._model.payload_fingerprint import build_fingerprint
+from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -107,27 +106,8 @@ def fingerprint(envelope: Envelope, payload_json: str | None = None) -> str:
     `payload_json` if the payload is already encoded.
     """
     parts = [decode(payload_json or encode(envelope.payload)), decode(encode(envelope.constructor_args))]
-    content = orjson.dumps(parts, option=orjson.OPT_SORT_KEYS)
-    return sha256(content).hexdigest() + (f":{envelope.body_digest}" if isinstance(envelope, ReceivedEnvelope) else "")
-
-
-def is_same_payload(first: str, second: str) -> bool:
-    """Compare two fingerprints, by what was sent if both came from similar messages.
-
-    A stored payload can lack ignored fields, and can include generated defaults.
-    """
-    first_stored, _, first_sent = first.partition(":")
-    second_stored, _, second_sent = second.partition(":")
-    return first_sent == second_sent if has_same_body_format(first, second) else first_stored == second_stored
-
-
-def has_same_body_format(first: str, second: str) -> bool:
-    """Return `True` if two fingerprints can be compared by what was sent."""
-    first_sent = first.partition(":")[2]
-    second_sent = second.partition(":")[2]
-    if first_sent.startswith(REQUEST_FORMAT):  # Different requests can still result in the same payload.
-        return first_sent == second_sent
-    return bool(first_sent) and first_sent[:1] == second_sent[:1]
+    body_digest = envelope.body_digest if isinstance(envelope, ReceivedEnvelope) else None
+    return build_fingerprint(parts, body_digest)
 
 
 def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:

@@ -10,11 +10,12 @@ from typing import TypeAlias, TypeVar
 from sqlalchemy import Connection, select
 
 from actorjobs._jobs.versions.payloads import has_same_arguments
+from actorjobs._model.payload_fingerprint import has_same_body_format, is_same_payload
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
-from actorjobs._store.sql.new_rows import NewRun, digest_at, has_same_body_format, is_same_payload
+from actorjobs._store.sql.new_rows import NewRun, digest_at
 from actorjobs._store.sql.rows import Row, row_to_run
 from actorjobs.errors import RunStateConflict, WorkerIncompatible
 
