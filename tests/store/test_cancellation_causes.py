@@ -1,0 +1,110 @@
+"""The cause of a cancellation is stored in columns, and the text of its reason decides nothing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import partial
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._model.lifecycle import RESULT_REJECTED, is_result_rejected
+from actorjobs._model.run import Outcome, RunState, new_id
+from actorjobs._runtime.internals import get_store
+from actorjobs._store.lifecycle.supersession import SUPERSEDED
+from actorjobs._store.store import Store
+from tests.store.conformance.features.dependencies import after, unblock
+from tests.store.conformance.features.uniqueness import unique
+from tests.store.conformance.support import accepted, cancel_run, end, envelope, take, taken
+
+pytestmark = pytest.mark.slow
+
+duplicate = partial(unique, aj.Unique(while_="queued"))
+
+
+@pytest.fixture
+async def client(every_url: str) -> AsyncGenerator[aj.Runtime]:
+    async with aj.Runtime(store=every_url, jobs=[]).client() as runtime:
+        yield runtime
+
+
+@pytest.fixture
+def store(client: aj.Runtime) -> Store:
+    return get_store(client)
+
+
+async def migrate_again(store: Store) -> None:
+    """Drop the columns, and let migration 0010 fill them from the reasons."""
+    while await store.schema_version() != "0009":
+        await store.downgrade()
+    await store.migrate()
+
+
+async def test_id_in_the_reason_of_a_batch_restores_nothing(client: aj.Runtime, store: Store) -> None:
+    cause, other = [await store.batches.open(new_id(), "import") for _ in range(2)]
+    [dependent] = await accepted(store, after(cause, other))
+    await store.batches.cancel(other)
+    await client.batches.cancel(cause, reason=f"useless without {other}")
+    await client.batches.retry(other)
+    assert (await store.runs.get(dependent)).state is RunState.CANCELED
+    await client.batches.retry(cause)
+    assert (await store.runs.get(dependent)).is_blocked
+
+
+async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
+    [first] = await accepted(store, envelope())
+    [dependent] = await accepted(store, after(first))
+    await cancel_run(store, first)
+    await unblock(store, first)
+    await store.runs.reopen(dependent, None, None)
+    await cancel_run(store, dependent, f"it waited for {first}, which was canceled")
+    await store.runs.reopen(first, None, None)
+    assert (await store.runs.get(dependent)).state is RunState.CANCELED
+
+
+async def test_reason_does_not_supersede_a_run(store: Store) -> None:
+    [run_id] = await accepted(store, duplicate())
+    [claim] = await take(store)
+    await cancel_run(store, run_id, SUPERSEDED)
+    await end(store, claim, Outcome.CANCELED)
+    assert (await store.runs.reopen(run_id, None, None)).state is RunState.QUEUED
+
+
+@pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.CANCELED])
+async def test_reason_does_not_reject_a_result(store: Store, outcome: Outcome) -> None:
+    claim = await taken(store)
+    await cancel_run(store, claim.run_id, RESULT_REJECTED)
+    run = await end(store, claim, outcome)
+    assert not is_result_rejected(run.state, run.reason)
+
+
+@pytest.mark.parametrize("event", ["cancellation", "migration"])
+async def test_run_stays_superseded_without_its_successor(store: Store, event: str) -> None:
+    [older] = await accepted(store, duplicate())
+    [old] = await take(store)
+    [newer] = await accepted(store, duplicate())
+    [new] = await take(store)
+    await end(store, new)
+    await store.runs.delete(newer)
+    if event == "cancellation":
+        await cancel_run(store, older, "not needed")
+    else:
+        await migrate_again(store)
+    assert (await end(store, old, Outcome.FAILED)).state is RunState.CANCELED
+    with pytest.raises(aj.DuplicateRun):
+        await store.runs.reopen(older, None, None)
+
+
+async def test_migration_finds_the_dependency_in_the_reason(client: aj.Runtime, store: Store) -> None:
+    batch_id = await store.batches.open(new_id(), "import")
+    first, other = await accepted(store, envelope(), envelope())
+    dependents = await accepted(store, after(first), after(other, first), after(batch_id))
+    await cancel_run(store, first)
+    await cancel_run(store, dependents[0], f"it waited for {first}, which was canceled")
+    await unblock(store, first)
+    await client.batches.cancel(batch_id, reason="wrong file")
+    await migrate_again(store)
+    assert {run.state for run in await store.runs.get_each(dependents)} == {RunState.CANCELED}
+    await store.runs.reopen(first, None, None)
+    await client.batches.retry(batch_id)
+    assert [run.is_blocked for run in await store.runs.get_each(dependents)] == [False, True, True]
