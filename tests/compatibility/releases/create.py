@@ -61,6 +61,9 @@ async def dispatch_features_of_0_2() -> None:
     await case("unique with a default", jobs.render, delay=DELAY_SECONDS).dispatch(7)
     for number in (1, 2):
         await case(f"held {number}", jobs.transfer).dispatch("savings", number)
+    upstream = await case("canceled dependency", echo, queue="paused").dispatch("canceled dependency")
+    await case("canceled dependent", echo, after=upstream).dispatch("canceled dependent")
+    await upstream.cancel()
 
 
 def dump(path: Path) -> str:

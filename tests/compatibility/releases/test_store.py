@@ -18,6 +18,10 @@ from tests.compatibility.schemas import build_schema, describe_schema
 from tests.support.waiting import TIMEOUT_SECONDS
 
 STORES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/store.sql"))}
+LATER_STORES = [
+    pytest.param("schema_0004", marks=pytest.mark.slow),
+    *sorted(STORES.keys() - {"v0_1_0", "schema_0004"}),
+]
 STATES = ("scheduled", "queued", "running", "retrying", "succeeded", "dead_lettered", "canceled", "expired")
 RESULTS = {
     **{state: state for state in STATES},
@@ -48,7 +52,7 @@ def clock() -> aj.VirtualClock:
     return aj.VirtualClock(jobs.CREATED_AT + timedelta(minutes=3))
 
 
-@pytest.fixture(params=STORES)
+@pytest.fixture(params=["v0_1_0", *LATER_STORES])
 def store_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     with closing(sqlite3.connect(tmp_path / "store.db")) as connection:
         connection.executescript(STORES[request.param].read_text(encoding="utf-8"))
@@ -109,7 +113,7 @@ async def test_runs_finish_without_repeating_work(store_url: str, clock: aj.Virt
     assert [call for call in jobs.calls if call.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
 
 
-@pytest.mark.parametrize("store_url", sorted(STORES.keys() - {"v0_1_0"}), indirect=True)
+@pytest.mark.parametrize("store_url", LATER_STORES, indirect=True)
 async def test_guarantees_of_0_2_still_hold(store_url: str, clock: aj.VirtualClock) -> None:
     jobs.calls.clear()
     async with jobs.make_runtime(store_url, clock) as runtime:
@@ -124,7 +128,7 @@ async def test_guarantees_of_0_2_still_hold(store_url: str, clock: aj.VirtualClo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store_url", ["v0_2_0"], indirect=True)
+@pytest.mark.parametrize("store_url", ["schema_0004"], indirect=True)
 @pytest.mark.parametrize(("state", "role"), [("pending", "compensating"), ("failed", "stalled")])
 async def test_unfinished_compensation_can_be_finished(
     store_url: str, clock: aj.VirtualClock, state: str, role: str
@@ -139,6 +143,15 @@ async def test_unfinished_compensation_can_be_finished(
         await clock.settle()
         last = (await runtime.runs.steps(run.id))[-1]
         assert (last.name, last.kind, last.state) == ("unbook", "compensation", "done")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store_url", ["v0_2_0"], indirect=True)
+async def test_retry_restores_the_canceled_dependent(client: aj.Runtime) -> None:
+    cases = await read_cases(client)
+    assert cases["canceled dependent"].state == "canceled"
+    await client.runs.retry(cases["canceled dependency"].id)
+    assert (await client.runs.get(cases["canceled dependent"].id)).is_blocked
 
 
 @pytest.mark.long
