@@ -20,7 +20,7 @@ from actorjobs._codec.secret_fields import get_fields
 from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.options.unique import digest_default
-from actorjobs._jobs.versions.links import InputField
+from actorjobs._model.run import InputField
 from actorjobs._support.annotations import resolve_alias
 from actorjobs.errors import InvalidOption, PayloadInvalid
 

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from functools import lru_cache
 from random import Random
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, field_validator
 
@@ -416,6 +416,21 @@ class Run:
     def finished_at(self) -> datetime | None:
         """The time at which the run reached a terminal state, or `None`."""
         return self.completed_at or self.failed_at or self.canceled_at or self.expired_at
+
+
+class InputField(NamedTuple):
+    """An item of `After.input_fields`, in which the prefix `*` stands for `takes_object`."""
+
+    name: str
+    takes_object: bool
+    """Whether the field receives a whole result that is an object without this field."""
+
+    @classmethod
+    def parse(cls, text: str) -> InputField:
+        return cls(text.removeprefix("*"), takes_object=text.startswith("*"))
+
+    def __str__(self) -> str:
+        return f"*{self.name}" if self.takes_object else self.name
 
 
 class After(BaseModel):

@@ -15,8 +15,7 @@ from actorjobs._jobs.dispatch.request import ChainLink, RunHandle
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
 from actorjobs._jobs.payloads import ModelPayload
-from actorjobs._jobs.versions.links import InputField
-from actorjobs._model.run import Accepted, After, Envelope, new_id
+from actorjobs._model.run import Accepted, After, Envelope, InputField, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import IdempotencyConflict, InvalidOption
 

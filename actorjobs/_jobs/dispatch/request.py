@@ -33,7 +33,6 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import unique_digest, with_optional_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
-from actorjobs._jobs.versions.links import InputField
 from actorjobs._model import tracestate
 from actorjobs._model.journal import RunKey
 from actorjobs._model.lifecycle import is_result_rejected
@@ -41,6 +40,7 @@ from actorjobs._model.run import (
     Accepted,
     Envelope,
     HistoryEntry,
+    InputField,
     Run,
     RunState,
     describe_state,

@@ -3,24 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import orjson
 
-
-class InputField(NamedTuple):
-    """An item of `After.input_fields`, in which the prefix `*` stands for `takes_object`."""
-
-    name: str
-    takes_object: bool
-    """Whether the field receives a whole result that is an object without this field."""
-
-    @classmethod
-    def parse(cls, text: str) -> InputField:
-        return cls(text.removeprefix("*"), takes_object=text.startswith("*"))
-
-    def __str__(self) -> str:
-        return f"*{self.name}" if self.takes_object else self.name
+from actorjobs._model.run import InputField
 
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
