@@ -23,10 +23,11 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Declarer, Topology
 from actorjobs._brokers.rabbitmq import consumer as consumer_module
 from actorjobs._brokers.rabbitmq import depth as depth_module
+from actorjobs._brokers.rabbitmq import ledger as ledger_module
 from actorjobs._brokers.rabbitmq import notifications as notifications_module
 from actorjobs._brokers.rabbitmq import notifier as notifier_module
 from actorjobs._brokers.rabbitmq.connection import Connection
-from actorjobs._brokers.rabbitmq.consumer import FAST_PREFETCH, QueueConsumer
+from actorjobs._brokers.rabbitmq.consumer import FAST_PREFETCH, PoolState, QueueConsumer
 from actorjobs._engine import fetcher
 from actorjobs.config import EMBEDDED
 from tests.brokers.pools import notifier_of, quick
@@ -155,7 +156,7 @@ class Site:
         assert seen == (ready, consumers, held)
 
     def _count_held(self) -> int:
-        return sum(len(consumer_of(worker)._held) for worker in self._workers if worker.is_open)
+        return sum(len(consumer_of(worker)._ledger.held) for worker in self._workers if worker.is_open)
 
     async def take(self, name: str, at_least: int = 1) -> set[tuple[Any, ...]]:
         """Empty a queue, and return the job, run ID, and attempt of each message."""
@@ -343,7 +344,7 @@ async def test_store_outage_does_not_drain_the_queue(
     proxy = await site.stack.enter_async_context(Proxy(store_url))
     worker = await site.serve(2, store=proxy.url)
     consumer = consumer_of(worker)
-    await until(lambda: consumer._is_drained)
+    await until(lambda: consumer._pool_state is PoolState.IDLE)
     proxy.refuse()
     proxy.reset()
     await site.dispatch(10)
@@ -358,7 +359,7 @@ async def test_store_outage_does_not_drain_the_queue(
     monkeypatch.setattr(consumer, "pool_waiting", record_wait)
     await until(lambda: len(waits) >= 3)
     await becomes(lambda: site.has_ready(8))  # The worker may publish its two messages again for other workers.
-    assert (consumer.received, len(consumer._held)) == (2, 2)
+    assert (consumer.received, len(consumer._ledger.held)) == (2, 2)
     proxy.heal()
     await site.gate.release(10)
     await site.expect(ready=0, held=0)
@@ -372,20 +373,20 @@ async def test_runs_found_without_a_message_become_unacknowledged(site: Site) ->
     await site.expect(ready=0, held=0)
     tick(worker)
     await site.expect(ready=0, held=3)
-    held = {delivery.attempt.run_id for delivery in consumer_of(worker)._held if delivery.attempt}
+    held = {delivery.attempt.run_id for delivery in consumer_of(worker)._ledger.held if delivery.attempt}
     assert held == {handle.id for handle in handles}
 
 
 async def test_old_messages_are_replaced(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = await site.serve_backlog(5, concurrency=2)
     consumer = consumer_of(worker)
-    originals = set(consumer._held)
+    originals = set(consumer._ledger.held)
     with monkeypatch.context() as patch:
-        patch.setattr(consumer_module, "MAX_HOLD_SECONDS", 0)
+        patch.setattr(ledger_module, "MAX_HOLD_SECONDS", 0)
         tick(worker)
         await until(lambda: consumer.received >= 10)
     await site.expect(ready=3, held=2)
-    assert originals.isdisjoint(consumer._held)
+    assert originals.isdisjoint(consumer._ledger.held)
 
 
 async def test_consumer_count_never_drops_when_the_prefetch_changes(
@@ -404,7 +405,9 @@ async def test_consumer_count_never_drops_when_the_prefetch_changes(
         changes = len(consumers_after_cancel)
         tick(worker)
         await until(lambda: len(consumers_after_cancel) > changes)
-        assert consumer_of(worker)._prefetch == prefetch
+        subscription = consumer_of(worker)._subscription
+        assert subscription is not None
+        assert subscription.prefetch == prefetch
 
     worker = await site.serve_backlog(40, concurrency=2)
     monkeypatch.setattr(aiormq.Channel, "basic_cancel", cancel_and_count)
@@ -414,12 +417,12 @@ async def test_consumer_count_never_drops_when_the_prefetch_changes(
     await site.expect(ready=35, held=5)
 
     await site.gate.release(20)
-    await until(lambda: consumer_of(worker).attempts_ended == 20 and site.gate.blocked == 5)
+    await until(lambda: consumer_of(worker).pace.attempts_ended == 20 and site.gate.blocked == 5)
     await site.expect(ready=15, held=5)
     with monkeypatch.context() as patch:
         patch.setattr(fetcher, "PREFETCH_THRESHOLD_SECONDS", math.inf)
         await expect_prefetch(FAST_PREFETCH)
-    await until(lambda: len(consumer_of(worker)._held) == 20)
+    await until(lambda: len(consumer_of(worker)._ledger.held) == 20)
     await expect_prefetch(5)
     await site.expect(ready=15, held=5)
     assert consumers_after_cancel == [1, 1, 1]
@@ -454,7 +457,7 @@ async def test_message_wakes_an_idle_pool(site: Site, monkeypatch: pytest.Monkey
         monkeypatch.setattr(notifier_module.RabbitNotifier, method, lambda *_args, **_options: None)
     worker = await site.serve(3)
     for count in (1, 2, 3):
-        await until(lambda: consumer_of(worker)._is_drained)
+        await until(lambda: consumer_of(worker)._pool_state is PoolState.IDLE)
         await site.dispatch(1)
         await until(lambda count=count: site.gate.blocked == count)
 
@@ -484,7 +487,7 @@ async def test_resumed_run_has_a_message(site: Site) -> None:
     handle = await site.client.dispatch(suspended)
     await site.expect(ready=1, held=0, consumers=0)
     worker = await site.serve(1)
-    await until(lambda: consumer_of(worker).attempts_ended == 1)
+    await until(lambda: consumer_of(worker).pace.attempts_ended == 1)
     await site.expect(ready=0, held=0)
     await worker.close()
     await site.client.runs.send(handle.id, "approval", 1)

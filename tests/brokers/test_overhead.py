@@ -52,7 +52,7 @@ async def test_run_needs_only_the_task_that_delivers_its_message(options: dict[s
         received = consumer.received
         await (await worker.dispatch(quick)).result(timeout=TIMEOUT_SECONDS)
         await until(notifier_of(worker)._publisher.is_idle.is_set)
-        await until(lambda: consumer.received > received and not consumer._held)
+        await until(lambda: consumer.received > received and not consumer._ledger.held)
 
     async with aj.Runtime(**options) as worker:
         consumer = consumer_of(worker)

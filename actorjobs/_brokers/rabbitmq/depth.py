@@ -227,7 +227,7 @@ class DepthReconciler:
         step = quota
         while consumer.received < target:
             received = consumer.received
-            ended = consumer.attempts_ended
+            ended = consumer.pace.attempts_ended
             consumer.rotate(min(step, target - received))
             try:
                 await self._clock.sleep(ROTATION_STEP_SECONDS)
@@ -236,7 +236,7 @@ class DepthReconciler:
             if consumer.received == received or not await self._is_responsible(consumer):
                 return
             # A fast pool moves through the queue by itself.
-            step = max(quota - (consumer.attempts_ended - ended), 0)
+            step = max(quota - (consumer.pace.attempts_ended - ended), 0)
         sample = await self._sample(consumer.queue, consumer)
         if sample is not None:
             consumer.discard(min(surplus - (consumer.job_messages - jobs_before), sample.drift))

@@ -187,7 +187,7 @@ class RabbitNotifier(Notifier):
         else:
             # A fast pool would finish the runs before separate messages could show them.
             unannounced = [attempt for attempt in attempts if not consumer.hold_for(attempt)]
-            self._publisher.announce(unannounced, share=consumer.is_fast or is_restricted)
+            self._publisher.announce(unannounced, share=consumer.pace.is_fast or is_restricted)
         self._notify_via_store = not self._publisher.is_ready(queue)
         super().notify(queue, attempts, delay)
 
@@ -196,7 +196,7 @@ class RabbitNotifier(Notifier):
 
     async def wait(self, queue: str, timeout: float | None, *, is_drained: bool) -> None:
         consumer = self._consumers[queue]
-        if is_drained and consumer.has_claimed_within(CONTENTION_SECONDS) and self.is_overdue(queue):
+        if is_drained and consumer.pace.has_claimed_within(CONTENTION_SECONDS) and self.is_overdue(queue):
             # The claim probably lost its rows to other workers, so check again before
             # treating the held messages as surplus.
             is_drained = False

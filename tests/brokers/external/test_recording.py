@@ -273,7 +273,8 @@ async def test_delivery_that_the_driver_dropped_is_requeued(broker: Broker, monk
     monkeypatch.setattr(QueueConsumer, "_on_message", drop_first)
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.consumer.TICK_SECONDS", 3600.0)  # Recovery must not need a tick.
     async with broker.runtime() as worker:
-        await until(lambda: notifier_of(worker)._consumers["work"]._consumer_tag)
+        consumer = notifier_of(worker)._consumers["work"]
+        await until(lambda: consumer._subscription is not None and consumer._subscription.consumer_tag)
         for text in ("dropped", "delivered"):
             await broker.publish(ECHO, {"text": text})
         assert {run.result for run in await wait_until_finished(worker, 2)} == {"dropped", "delivered"}
